@@ -29,11 +29,11 @@ const ENCRYPTED: RoomPolicy =
 struct Site {
     cluster: Cluster,
     platform: SimPlatform,
-    alice: Unibus<SimPlatform>,
+    alice: Unibus,
     room: Room,
 }
 
-fn program(platform: &SimPlatform, identity: Identity) -> Unibus<SimPlatform> {
+fn program(platform: &SimPlatform, identity: Identity) -> Unibus {
     let client = Client::unconnected(platform.clone(), ClientConfig::new([ADDRESS]), identity);
     Unibus::with_store(client, KeyStore::in_memory())
 }

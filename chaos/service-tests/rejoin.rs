@@ -11,7 +11,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::{sleep, timeout};
 use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::{Listeners, SimPlatform};
+use unibus_sim::sim::grpc::Listeners;
 
 use crate::cluster::{Cluster, add_user, identity};
 use crate::grants::{give, take};
@@ -26,8 +26,8 @@ const QUIET: Duration = Duration::from_secs(40);
 struct Site {
     cluster: Cluster,
     listeners: Listeners,
-    alice: Unibus<SimPlatform>,
-    bob: Unibus<SimPlatform>,
+    alice: Unibus,
+    bob: Unibus,
 }
 
 impl Site {
@@ -74,7 +74,7 @@ fn subject() -> Subject {
     ROOM.parse().unwrap()
 }
 
-async fn bodies(messages: &mut Messages<SimPlatform>) -> Vec<String> {
+async fn bodies(messages: &mut Messages) -> Vec<String> {
     let mut bodies = Vec::new();
     while let Some(message) = timeout::<SimEnv, _>(QUIET, messages.next()).await {
         bodies.push(String::from_utf8(message.expect("it goes on").unwrap().body.to_vec()).unwrap());

@@ -14,7 +14,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::sleep;
 use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::{Listeners, SimPlatform};
+use unibus_sim::sim::grpc::Listeners;
 use unibus_sim::sim::liar::Liar;
 
 use crate::cluster::{Cluster, add_user, identity};
@@ -25,7 +25,7 @@ const ENCRYPTED: RoomPolicy =
     RoomPolicy { encrypt: true, persist: true, sign: false, share_history: false, retention: None };
 const PLAINTEXT: RoomPolicy = RoomPolicy { encrypt: false, ..ENCRYPTED };
 
-type Bus = Unibus<SimPlatform>;
+type Bus = Unibus;
 
 /// A cluster with a root and a spare admin. All of its identities are those of services.
 struct Team {

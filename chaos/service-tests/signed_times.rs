@@ -28,7 +28,7 @@ const ENCRYPTED: RoomPolicy =
     RoomPolicy { encrypt: true, persist: true, sign: false, share_history: false, retention: None };
 const PLAINTEXT: RoomPolicy = RoomPolicy { encrypt: false, ..ENCRYPTED };
 
-type Bus = Unibus<SimPlatform>;
+type Bus = Unibus;
 
 /// One node, and a program of the admin alice.
 struct Site {

@@ -8,7 +8,7 @@ use crate::bus::closing::Closing;
 use crate::publish::pending::PendingPublishes;
 use crate::request::dispatcher::InvitationWindow;
 use crate::transport::platform::timeout;
-use crate::{Error, Platform, Unibus};
+use crate::{Error, Unibus};
 
 /// Time that publishes and locks get even if handlers have used up the timeout of a close: a few round trips.
 const FINAL_STEPS_TIME: Duration = Duration::from_millis(300);
@@ -18,7 +18,7 @@ pub fn time_after_handlers(timeout: Duration, waited: Duration) -> Duration {
     timeout.saturating_sub(waited).max(timeout.min(FINAL_STEPS_TIME))
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Ends the work of this bus and its clones. Call it before the program ends. Clones of the bus stay usable.
     ///
     /// 1. Workers take no more jobs, and their running jobs finish.

@@ -26,8 +26,8 @@ use crate::transport::warnings::Warnings;
 use crate::transport::{retries, trace};
 pub use crate::work::claims::Claim;
 use crate::{
-    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Outbox, Platform, Publication,
-    PublisherBuilder, PurgeBefore, Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
+    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Outbox, Publication, PublisherBuilder,
+    PurgeBefore, Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -41,18 +41,18 @@ pub fn last_code(error: &Error) -> ErrorCode {
 }
 
 /// Calls `listener` for each later warning of `client` that no result or event carries. It must not call the client.
-pub fn on_warning<P: Platform>(client: &Client<P>, listener: impl Fn(Warning) + Send + 'static) {
+pub fn on_warning(client: &Client, listener: impl Fn(Warning) + Send + 'static) {
     client.core.shared::<Warnings>().listen(listener);
 }
 
 /// Stops the warnings of `client` about skipped and repeated messages, because the caller reports their verdicts.
-pub fn mute_verdict_warnings<P: Platform>(client: &Client<P>) {
+pub fn mute_verdict_warnings(client: &Client) {
     client.core.shared::<VerdictWarnings>().is_muted.store(true, Ordering::Relaxed);
 }
 
 /// Like [`RoomPublisher::submit_with_ids`], and also returns the verdict on each message.
-pub async fn submit_checked<P: Platform>(
-    publisher: &RoomPublisher<P>,
+pub async fn submit_checked(
+    publisher: &RoomPublisher,
     messages: Vec<(MessageId, Message)>,
 ) -> Result<Vec<CheckedFuture>, Error> {
     publisher.submit_checked(messages).await
@@ -60,8 +60,8 @@ pub async fn submit_checked<P: Platform>(
 
 /// Queues a message in the outbox of `room` without waiting for space, and calls `done`, which must not block, with its
 /// answer. `prepare` gets the room that the message is about to go to, and can change the message or refuse the room.
-pub fn queue_message<P: Platform>(
-    bus: &Unibus<P>,
+pub fn queue_message(
+    bus: &Unibus,
     room: &str,
     publication: Publication,
     traceparent: Option<&str>,
@@ -74,21 +74,21 @@ pub fn queue_message<P: Platform>(
 
 /// Runs `call` with the publisher of an outbox, whose messages get the time to live `ttl`. If it fails without effect,
 /// and a new publisher may do better, it runs once more.
-pub async fn with_publisher<P: Platform, T, F: Future<Output = Result<T, Error>>>(
-    outbox: &Outbox<P>,
+pub async fn with_publisher<T, F: Future<Output = Result<T, Error>>>(
+    outbox: &Outbox,
     ttl: Option<Duration>,
-    call: impl Fn(RoomPublisher<P>) -> F,
+    call: impl Fn(RoomPublisher) -> F,
 ) -> Result<T, Error> {
     outbox.with_publisher(ttl, call).await
 }
 
 /// Waits up to `deadline` for the messages in the outboxes of `bus`, and releases their producers.
-pub async fn close_outboxes<P: Platform>(bus: &Unibus<P>, deadline: Duration) -> Result<(), Error> {
+pub async fn close_outboxes(bus: &Unibus, deadline: Duration) -> Result<(), Error> {
     bus.close_outboxes(deadline).await
 }
 
 /// Makes a publisher send the protocol's headers, for a caller that sets them on purpose.
-pub fn keep_protocol_headers<P: Platform>(mut builder: PublisherBuilder<P>) -> PublisherBuilder<P> {
+pub fn keep_protocol_headers(mut builder: PublisherBuilder) -> PublisherBuilder {
     builder.keeps_protocol_headers = true;
     builder
 }
@@ -97,8 +97,8 @@ pub fn keep_protocol_headers<P: Platform>(mut builder: PublisherBuilder<P>) -> P
 ///
 /// The check costs no lookup: `check` gets the room as it was when the first request opened it. It may be called
 /// several times, and its last call is for the room that the reply comes from.
-pub async fn request_if<P: Platform>(
-    bus: &Unibus<P>,
+pub async fn request_if(
+    bus: &Unibus,
     room: &str,
     check: impl Fn(&Room) -> Result<(), Error>,
     question: Message,
@@ -109,19 +109,12 @@ pub async fn request_if<P: Platform>(
 
 /// Runs the future `calls` with a deadline for the retries of all RPCs in it. The deadline is the one that a fetch or a
 /// lock request gets when it may block for `wait`.
-pub fn within_wait<P: Platform, F: Future>(
-    client: &Client<P>,
-    wait: Duration,
-    calls: F,
-) -> impl Future<Output = F::Output> {
+pub fn within_wait<F: Future>(client: &Client, wait: Duration, calls: F) -> impl Future<Output = F::Output> {
     retries::with_deadline(retries::deadline_for_wait(&client.core.platform, wait), calls)
 }
 
 /// Like [`Worker::run`], for handlers that go on after their future is dropped. They keep their claim until they end.
-pub async fn run_with_claims<P: Platform, F>(
-    worker: Worker<P>,
-    handler: impl FnMut(Job, &Arc<Claim>) -> F,
-) -> Result<WorkerEnd, Error>
+pub async fn run_with_claims<F>(worker: Worker, handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
@@ -129,40 +122,32 @@ where
 }
 
 /// Like [`Worker::until_empty`], but also ends if a pause or other workers hold jobs back. The caller reports those.
-pub fn until_none_is_ready<P: Platform>(mut worker: Worker<P>) -> Worker<P> {
+pub fn until_none_is_ready(mut worker: Worker) -> Worker {
     worker.leaves_undelivered = true;
     worker.until_empty()
 }
 
 /// Like [`Client::purge_room`], and also returns the number of deleted entries, unless the node is too old to tell.
-pub async fn purge_and_count<P: Platform>(
-    client: &Client<P>,
-    room: RoomId,
-    before: PurgeBefore,
-) -> Result<(Room, Option<u64>), Error> {
+pub async fn purge_and_count(client: &Client, room: RoomId, before: PurgeBefore) -> Result<(Room, Option<u64>), Error> {
     let answer = client.purge_and_count(room.into(), before).await?;
     Ok((answer.room.unwrap_or_default(), answer.deleted_entries))
 }
 
 /// Like [`Importer::enqueue`], where a message can complete an upload.
-pub async fn import_messages<P: Platform>(
-    importer: &Importer<P>,
+pub async fn import_messages(
+    importer: &Importer,
     messages: Vec<(Message, Option<Upload>)>,
 ) -> Result<Vec<AckFuture>, Error> {
     importer.enqueue_with_uploads(messages).await
 }
 
 /// Like [`Importer::enqueue_part`], where the part can belong to an upload.
-pub async fn import_part<P: Platform>(
-    importer: &Importer<P>,
-    upload: Option<Upload>,
-    part: Bytes,
-) -> Result<AckFuture, Error> {
+pub async fn import_part(importer: &Importer, upload: Option<Upload>, part: Bytes) -> Result<AckFuture, Error> {
     importer.enqueue_part_of(upload, part).await
 }
 
 /// Opens a publisher whose messages `sealer` encrypts, if its room is encrypted.
-pub async fn open_sealed<P: Platform>(sealer: &Sealer<P>, subject: &Subject) -> Result<Publisher, Error> {
+pub async fn open_sealed(sealer: &Sealer, subject: &Subject) -> Result<Publisher, Error> {
     let client = sealer.client();
     let room = client.room(subject).await?;
     let encrypted = Box::pin(sealer.resolve(subject)).await?;

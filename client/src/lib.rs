@@ -82,9 +82,6 @@
 //!
 //! An [`Error`] says whether its call may have taken effect, whether to repeat it, and what a person can do about it.
 //! The module [`testing`] starts a real cluster for the tests of an application.
-//!
-//! The type parameter [`Platform`] lets a simulator supply time, randomness and connections. Applications leave it at
-//! its default.
 
 mod admin;
 mod bus;
@@ -146,7 +143,8 @@ pub use rpc::succession::Handover;
 pub use transport::addresses::ADDRESS_REFRESH_INTERVAL;
 pub use transport::config::ClientConfig;
 pub use transport::event::ClientEvent;
-pub use transport::platform::{BoxError, Platform, TokioPlatform};
+use transport::platform::SharedPlatform;
+pub use transport::platform::{BoxError, Connection, Platform, TokioPlatform};
 pub use transport::trace::{in_same_trace, in_trace};
 pub use transport::vitals::{ConnectionChange, ConnectionEvent, ConnectionState};
 #[doc(hidden)]

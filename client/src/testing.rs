@@ -26,10 +26,9 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{DeviceKind, Right, UserRole};
 use zeroize::Zeroizing;
 
-use crate::transport::platform::random;
 use crate::{
-    Client, ClientConfig, Credentials, Error, ErrorCode, Job, Message, Platform, Position, Received, TokioPlatform,
-    Unibus,
+    Client, ClientConfig, Credentials, Error, ErrorCode, Job, Message, Platform as _, Position, Received,
+    TokioPlatform, Unibus,
 };
 
 /// The variable that names the program `unibus-node`.
@@ -127,7 +126,8 @@ impl TestCluster {
 
     /// Creates a sandbox, whose users and subjects no other sandbox has.
     pub fn sandbox(&self) -> Sandbox {
-        let bytes: [u8; 6] = random(&TokioPlatform::new(&self.admin.ca));
+        let mut bytes = [0; 6];
+        TokioPlatform::new(&self.admin.ca).fill_random(&mut bytes);
         Sandbox::new(self.admin.clone(), format!("t{}", hex::encode(bytes)))
     }
 

@@ -108,18 +108,18 @@ impl Site {
     }
 
     /// A new program without a disk.
-    pub fn container(&self, user: &'static str, device: Identity) -> Unibus<Wire> {
+    pub fn container(&self, user: &'static str, device: Identity) -> Unibus {
         self.bus(self.wire(user, &device, false), device)
     }
 
     /// A new program without a disk, of a user whom only one step knows. No witness judges it, and only `liar` lies to it.
-    pub fn outsider(&self, device: Identity, liar: Arc<Mutex<Liar>>) -> Unibus<Wire> {
+    pub fn outsider(&self, device: Identity, liar: Arc<Mutex<Liar>>) -> Unibus {
         let witness = Arc::new(Witness::absent().into());
         self.bus(Wire { witness, liar, ..self.wire("outsider", &device, false) }, device)
     }
 
     /// A new program without a disk that asks only one node, and soon gives up.
-    pub fn pinned_container(&self, user: &'static str, device: Identity, node: NodeId) -> Unibus<Wire> {
+    pub fn pinned_container(&self, user: &'static str, device: Identity, node: NodeId) -> Unibus {
         let address = client_address(node);
         let config = ClientConfig::new([address.clone()]).pinned(Some(address)).patience(PINNED_CALL_TIMEOUT);
         self.bus_with(config, self.wire(user, &device, false), device)
@@ -131,12 +131,12 @@ impl Site {
     }
 
     /// A client that also knows the addresses of later nodes, as it would through DNS.
-    pub fn bus(&self, wire: Wire, identity: Identity) -> Unibus<Wire> {
+    pub fn bus(&self, wire: Wire, identity: Identity) -> Unibus {
         let config = ClientConfig::new((1..=NODE_ID_MAX).map(NodeId).map(client_address)).patience(CALL_TIMEOUT);
         self.bus_with(config, wire, identity)
     }
 
-    fn bus_with(&self, mut config: ClientConfig, wire: Wire, identity: Identity) -> Unibus<Wire> {
+    fn bus_with(&self, mut config: ClientConfig, wire: Wire, identity: Identity) -> Unibus {
         config.cluster_id = Some(self.cluster.cluster_id());
         Unibus::with_store(Client::unconnected(wire, config, identity), KeyStore::in_memory())
     }

@@ -24,7 +24,7 @@ use crate::verdict::{Checked, ensure};
 use crate::wire::Wire;
 use crate::witness::{Sender, Wish};
 
-pub type Bus = Unibus<Wire>;
+pub type Bus = Unibus;
 /// A message as a job of one consumer.
 pub type JobId = (User, Scope, Number);
 
@@ -62,10 +62,10 @@ pub struct Program {
     pub endpoint: Endpoint,
     pub sender: Sender,
     pub process: Domain,
-    pub publishers: BTreeMap<Place, Arc<RoomPublisher<Wire>>>,
+    pub publishers: BTreeMap<Place, Arc<RoomPublisher>>,
     /// A lying node can give two subjects the same room id.
-    pub states: BTreeMap<(Place, RoomId), RoomState<Wire>>,
-    pub locks: BTreeMap<Place, Lock<Wire>>,
+    pub states: BTreeMap<(Place, RoomId), RoomState>,
+    pub locks: BTreeMap<Place, Lock>,
     pub tasks: Vec<Task>,
     /// The rooms in which it answers requests.
     pub served: BTreeSet<String>,

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use unibus_client::e2e::Sealer;
 use unibus_client::{
     Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, Reason, RoomPublisher,
-    Situation, TokioPlatform, Unibus, internal,
+    Situation, Unibus, internal,
 };
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::files::Identity;
@@ -152,7 +152,7 @@ pub fn bus(client: Client) -> Result<Unibus> {
 }
 
 /// Returns the [`Sealer`] that encrypts and decrypts the messages of encrypted rooms for this device.
-pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
+pub fn sealer(client: Client) -> Result<Sealer> {
     Ok(bus(client)?.keys())
 }
 
@@ -160,7 +160,7 @@ pub fn sealer(client: Client) -> Result<Sealer<TokioPlatform>> {
 pub async fn publisher(
     client: &Client,
     subject: &Subject,
-    set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
+    set: impl Fn(PublisherBuilder) -> PublisherBuilder + Sync,
 ) -> Result<RoomPublisher> {
     publisher_on(&bus(client.clone())?, subject, set).await
 }
@@ -169,7 +169,7 @@ pub async fn publisher(
 pub async fn publisher_on(
     bus: &Unibus,
     subject: &Subject,
-    set: impl Fn(PublisherBuilder<TokioPlatform>) -> PublisherBuilder<TokioPlatform> + Sync,
+    set: impl Fn(PublisherBuilder) -> PublisherBuilder + Sync,
 ) -> Result<RoomPublisher> {
     Box::pin(bus.publisher_with(subject.as_str(), set)).await.during(format!("publish to {subject}"))
 }

@@ -5,13 +5,12 @@ use unibus_proto::v1::attention_service_client::AttentionServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read attention_list, AttentionServiceClient, list_attention, v1::ListAttentionRequest, v1::ListAttentionResponse);
 unary!(backup_record, AttentionServiceClient, record_backup, v1::RecordBackupRequest, v1::RecordBackupResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the conditions in the cluster that need a person's attention, as far as the caller may see them. The
     /// call needs no quorum, and the list is one node's unsigned advice.
     pub async fn attention(&self) -> Result<v1::ListAttentionResponse, Error> {

@@ -14,7 +14,7 @@ use unibus_proto::v1::{BackupRecord, CreateBackupRequest, CreateBackupResponse};
 use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
+use crate::transport::platform::SharedPlatform;
 use crate::{Client, Error};
 
 /// The maximum time to wait while a node writes the snapshot of a Raft group for a backup.
@@ -25,8 +25,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A backup of the cluster whose files can be downloaded from a node. The node keeps the files until this value is
 /// dropped.
 #[doc(hidden)]
-pub struct Backup<P: Platform> {
-    platform: P,
+pub struct Backup {
+    platform: SharedPlatform,
     record: BackupRecord,
     requests: mpsc::UnboundedSender<CreateBackupRequest>,
     bytes_per_second: u64,
@@ -34,10 +34,10 @@ pub struct Backup<P: Platform> {
     watch: CallWatchdog,
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Takes a snapshot of every group on one node. Everything that was acknowledged before the call is in it.
     #[doc(hidden)]
-    pub async fn create_backup(&self) -> Result<Backup<P>, Error> {
+    pub async fn create_backup(&self) -> Result<Backup, Error> {
         let attempt = |rpc: Rpc| {
             let (requests, mut outgoing) = mpsc::unbounded_channel();
             requests.send(CreateBackupRequest::default()).expect("its receiver is here");
@@ -58,7 +58,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> Backup<P> {
+impl Backup {
     async fn read_record(&mut self) -> Result<(), Error> {
         loop {
             match self.next_part(SNAPSHOT_TIMEOUT).await? {

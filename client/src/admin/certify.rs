@@ -19,7 +19,6 @@ use crate::Reason;
 use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomCreation};
 
 unary!(certificate_put, TrustServiceClient, put_certificate, v1::PutCertificateRequest, v1::PutCertificateResponse);
@@ -40,7 +39,7 @@ pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> User
     UserCertificate { user: user.to_string(), key_fingerprint: fingerprint.to_vec().into(), ..Default::default() }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Makes the new identity `recovery` the cluster's root of trust, certifies the caller as an admin, and returns a
     /// client that signs in as the root. Save the identity before the call, so that an interrupted call can be repeated
     /// with it. If the root exists already, a repeated call ignores `is_spare_admin`.

@@ -8,7 +8,6 @@ use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read groups_list, ClusterServiceClient, list_groups, v1::ListGroupsRequest, v1::ListGroupsResponse);
@@ -21,7 +20,7 @@ unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::
 /// by retrying.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// The addresses of the nodes, and the leaders of the groups.
     #[doc(hidden)]
     pub async fn topology(&self) -> Result<v1::GetTopologyResponse, Error> {

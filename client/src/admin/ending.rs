@@ -20,7 +20,6 @@ use crate::rpc::certificates::{first_certificate, root_bytes};
 use crate::rpc::signing::node_lie_error;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomCreation};
 
 unary!(key_end_put, TrustServiceClient, put_key_end, v1::PutKeyEndRequest, v1::PutKeyEndResponse);
@@ -73,7 +72,7 @@ pub(crate) fn certified_key(path: &CertificatePath) -> Option<[u8; 32]> {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Makes the plan for [`Unibus::plan_key_ends`](crate::Unibus::plan_key_ends).
     pub(crate) async fn plan_due_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
         let Some(root) = self.root() else { return Ok(EndPlan::default()) };

@@ -9,7 +9,7 @@ use unibus_proto::v1::{self, Wipe};
 use crate::rpc::rooms::RoomKey;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, Platform};
+use crate::{Client, Error};
 
 /// The interval at which the client asks the nodes whether a wipe (the removal of deleted messages from their files)
 /// has started or finished.
@@ -22,7 +22,7 @@ unary!(erase_message, ErasureServiceClient, erase_message, v1::EraseMessageReque
 unary!(begin_wipe, ErasureServiceClient, begin_wipe, v1::BeginWipeRequest, v1::BeginWipeResponse);
 unary!(get_wipe, ErasureServiceClient, get_wipe, v1::GetWipeRequest, v1::GetWipeResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Erases one message of a room that the caller manages. Readers and consumers skip the message from then on.
     /// Returns the wipe, in which the nodes remove the message's bytes from their files. The call does not wait for the
     /// wipe to finish.

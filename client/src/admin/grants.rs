@@ -9,7 +9,6 @@ use unibus_proto::v1::{self, Grant, Right};
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(grant_add, GrantServiceClient, add_grant, v1::AddGrantRequest, v1::AddGrantResponse);
@@ -17,7 +16,7 @@ unary!(grant_remove, GrantServiceClient, remove_grant, v1::RemoveGrantRequest, v
 unary!(read grants_page, GrantServiceClient, list_grants, v1::ListGrantsRequest, v1::ListGrantsResponse);
 unary!(read access_check, GrantServiceClient, check_access, v1::CheckAccessRequest, v1::CheckAccessResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Grants rights on all plaintext rooms that match a filter, and returns all grants of the principal. If this
     /// client has a root of trust, it also signs a certificate for a user's right to create rooms, so that services
     /// accept that user's rooms.

@@ -10,7 +10,6 @@ use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, Ro
 use crate::rpc::rooms::ROSTER_CONFLICTS_MAX;
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 unary!(
@@ -42,7 +41,7 @@ unary!(
     v1::WithdrawInvitationResponse
 );
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns all invitations as the nodes report them, ordered by the invited user's handle. Needs the cluster's
     /// admin role.
     pub async fn list_invitations(&self) -> Result<Vec<v1::StoredInvitation>, Error> {

@@ -6,7 +6,6 @@ use unibus_proto::v1::spare_service_client::SpareServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read nodes_list, ClusterServiceClient, list_nodes, v1::ListNodesRequest, v1::ListNodesResponse);
@@ -18,7 +17,7 @@ unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1
 unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
 unary!(spares_set, SpareServiceClient, set_spares, v1::SetSparesRequest, v1::SetSparesResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that rejoined under a new
     /// id after losing its disk also appears with its former ids, under the same name.
     pub async fn list_nodes(&self) -> Result<v1::ListNodesResponse, Error> {

@@ -7,7 +7,7 @@ use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};
 
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{Client, Error, ErrorCode};
 
 unary!(read policy_get, PolicyServiceClient, get_policy, v1::GetPolicyRequest, v1::GetPolicyResponse);
@@ -20,7 +20,7 @@ unary!(
     v1::ListPlaintextRoomsResponse
 );
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Fetches the cluster's policy, which restricts the rooms that may be created.
     pub async fn policy(&self) -> Result<ClusterPolicy, Error> {
         let answer = self.core.policy_get(&self.core.target(Target::Any), v1::GetPolicyRequest {}).await?;
@@ -64,9 +64,9 @@ impl<P: Platform> Client<P> {
         let stranger = |handle| {
             let fill = |bytes: &mut [u8]| platform.fill_random(bytes);
             let identity = Identity::generate(handle, DeviceKind::Service, platform.wall_ms(), fill);
-            Self::unconnected(platform.clone(), self.core.config.clone().pinned(Some(address.into())), identity)
+            Self::on(platform.clone(), self.core.config.clone().pinned(Some(address.into())), identity)
         };
-        let name = format!("posture-check-{}", hex::encode(random::<_, 8>(platform)));
+        let name = format!("posture-check-{}", hex::encode(random::<8>(platform)));
         let unknown = stranger(name.parse().expect("words, hyphens and hexadecimal digits are a handle"));
         let impostor = stranger(self.identity().handle.clone());
 

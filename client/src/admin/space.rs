@@ -6,14 +6,13 @@ use unibus_proto::v1::space_service_client::SpaceServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read quotas_get, SpaceServiceClient, get_quotas, v1::GetQuotasRequest, v1::GetQuotasResponse);
 unary!(read usage_page, SpaceServiceClient, list_room_usage, v1::ListRoomUsageRequest, v1::ListRoomUsageResponse);
 unary!(quota_set, SpaceServiceClient, set_quota, v1::SetQuotaRequest, v1::SetQuotaResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the cluster's quotas.
     pub async fn quotas(&self) -> Result<v1::Quotas, Error> {
         let answer = self.core.quotas_get(&self.core.target(Target::Any), v1::GetQuotasRequest {}).await?;

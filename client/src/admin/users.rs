@@ -16,7 +16,6 @@ use super::certify::unsigned_certificate;
 use super::ending::{certificate_of, common_rights};
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 unary!(user_add, UserServiceClient, add_user, v1::AddUserRequest, v1::AddUserResponse);
@@ -27,7 +26,7 @@ unary!(user_revoke, UserServiceClient, revoke_user, v1::RevokeUserRequest, v1::R
 unary!(user_rekey, UserServiceClient, rekey_user, v1::RekeyUserRequest, v1::RekeyUserResponse);
 unary!(user_reinstate, UserServiceClient, reinstate_user, v1::ReinstateUserRequest, v1::ReinstateUserResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Adds a user from their public card, which holds the handle and the public user key. If the user exists, returns
     /// their current state.
     pub async fn add_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {

@@ -13,7 +13,7 @@ use unibus_proto::v1::{GetUserRequest, GetUserResponse};
 use super::Unibus;
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::nodes::Target;
-use crate::{ConnectionChange, ConnectionEvent, ConnectionState, Error, Platform};
+use crate::{ConnectionChange, ConnectionEvent, ConnectionState, Error, SharedPlatform};
 
 /// Time without a successful health check after which an outage is reported. A failover with an election is shorter.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ pub struct Stats {
     pub outages: u64,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Checks that a node answers, has a quorum and accepts the credentials, and returns the latency. The call retries
     /// for up to `timeout`, but not beyond the client's own timeout.
     ///
@@ -150,7 +150,7 @@ impl<P: Platform> Unibus<P> {
 }
 
 /// Performs one health check. It reads the caller's own user, a read that nodes of every version confirm with a quorum.
-async fn check_health<P: Platform>(core: &Core<P>, timeout: Duration) -> Result<(), Error> {
+async fn check_health(core: &Core, timeout: Duration) -> Result<(), Error> {
     let attempt = |rpc: Rpc| -> CallFuture<GetUserResponse> {
         let request = rpc.request(GetUserRequest { handle: core.identity.handle.to_string() });
         Box::pin(async move { UserServiceClient::new(rpc.channel).get_user(request).await })
@@ -158,9 +158,9 @@ async fn check_health<P: Platform>(core: &Core<P>, timeout: Duration) -> Result<
     core.read_within(timeout, &core.target(Target::Any), attempt).await.map(drop)
 }
 
-async fn run_monitor<P: Platform>(
-    platform: P,
-    core: Weak<Core<P>>,
+async fn run_monitor(
+    platform: SharedPlatform,
+    core: Weak<Core>,
     mut alarms: mpsc::Receiver<()>,
     mut is_connecting: bool,
 ) {

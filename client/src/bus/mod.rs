@@ -18,7 +18,7 @@ use unibus_proto::v1::Room;
 
 use crate::e2e::{KeyStore, Sealer, Trust};
 use crate::transport::singletons::Singletons;
-use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
+use crate::{Client, ClientConfig, Error, ErrorCode, TokioPlatform};
 
 /// The SDK's main handle: a client of the cluster that acts as one device of a user. Clones share the connections.
 ///
@@ -39,10 +39,10 @@ use crate::{Client, ClientConfig, Error, ErrorCode, Platform, TokioPlatform};
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Unibus<P: Platform = TokioPlatform> {
-    pub(crate) client: Client<P>,
+pub struct Unibus {
+    pub(crate) client: Client,
     /// Encrypts and decrypts messages with this device's keys. Each reader and publisher gets its own fork of it.
-    pub(crate) keys: Arc<Sealer<P>>,
+    pub(crate) keys: Arc<Sealer>,
     /// State that parts of the SDK cache between calls, such as the subscriptions on which requests get their replies.
     /// This state may refer to the key store and the trust file of `keys`, so the two fields are always replaced
     /// together.
@@ -114,7 +114,7 @@ impl Unibus {
     }
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Creates a bus from a client on any platform and a key store. Nothing is sent yet.
     ///
     /// ```no_run
@@ -124,14 +124,14 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     #[doc(hidden)]
-    pub fn with_store(client: Client<P>, store: KeyStore) -> Self {
+    pub fn with_store(client: Client, store: KeyStore) -> Self {
         let sealer = Sealer::with_store(client, store);
         Self { client: sealer.pinning_client(), keys: sealer.into(), feature_state: Arc::default() }
     }
 
     /// Replaces the sealer, which encrypts and decrypts, and drops the cached state that was built with the previous
     /// one.
-    pub(crate) fn with_sealer(mut self, sealer: Sealer<P>) -> Self {
+    pub(crate) fn with_sealer(mut self, sealer: Sealer) -> Self {
         self.client.pins = sealer.pinning_client().pins;
         Self { client: self.client, keys: sealer.into(), feature_state: Arc::default() }
     }
@@ -188,7 +188,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn keys(&self) -> Sealer<P> {
+    pub fn keys(&self) -> Sealer {
         self.keys.fork()
     }
 
@@ -201,7 +201,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn client(&self) -> &Client<P> {
+    pub fn client(&self) -> &Client {
         &self.client
     }
 

@@ -14,7 +14,7 @@ use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, RoomRole};
 
 use crate::bus::{Unibus, invalid_error};
 use crate::e2e::{KeyStore, Sealer};
-use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
+use crate::{Client, Error, ErrorCode};
 
 /// Creates the identity of a new [`Keeper`], the secret with which admins rotate a service's credentials. `fill` must
 /// be a cryptographically secure random source.
@@ -65,15 +65,15 @@ struct ServiceDevices {
 
 /// Rotates the secret of a service: it issues and ends the identities with which the service runs. Every call can be
 /// repeated after an interruption.
-pub struct Keeper<P: Platform = TokioPlatform> {
-    client: Client<P>,
+pub struct Keeper {
+    client: Client,
     root: Option<Root>,
 }
 
-impl<P: Platform> Keeper<P> {
+impl Keeper {
     /// Creates a keeper that acts as the identity of `bus`. The error is `INVALID` unless that identity was created as
     /// a service's keeper.
-    pub fn new(bus: Unibus<P>) -> Result<Self, Error> {
+    pub fn new(bus: Unibus) -> Result<Self, Error> {
         let client = bus.client;
         if !is_keeper(client.identity()) {
             let step = format!("rotate {}", client.identity().handle);
@@ -81,7 +81,7 @@ impl<P: Platform> Keeper<P> {
         }
         // Keys go only to the keeper's own devices. With the root, a stranger's room could hold up a rotation.
         let identity = client.identity().clone().with_root(None);
-        let keeper = Client::unconnected(client.core.platform.clone(), client.core.config.clone(), identity);
+        let keeper = Client::on(client.core.platform.clone(), client.core.config.clone(), identity);
         keeper.add_nodes(&client.node_addresses());
         Ok(Self { client: keeper, root: client.root() })
     }
@@ -184,7 +184,7 @@ impl<P: Platform> Keeper<P> {
     }
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Prepares a room for the replacement of the caller's key, so that `to` can afterwards readmit the caller with
     /// `unibusctl user readmit`. The user `to` gets all keyrings that this device can open, and the admin role if the
     /// caller has it.

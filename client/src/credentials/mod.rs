@@ -24,7 +24,7 @@ pub use profiles::{ProfileChoice, Profiles};
 use crate::e2e::{KeyStore, Trust};
 use crate::transport::known_ends::KnownEnds;
 use crate::transport::saved::SavedCluster;
-use crate::{Client, ClientConfig, Error, ErrorCode, Platform, ProfileNodes, Situation, TokioPlatform, Unibus};
+use crate::{Client, ClientConfig, Error, ErrorCode, ProfileNodes, Situation, TokioPlatform, Unibus};
 
 /// The address under which a client knows a backup. Nothing resolves it or connects to it.
 const BACKUP_ADDRESS: &str = "backup:0";

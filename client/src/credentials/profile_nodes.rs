@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use unibus_proto::files::{PUBLIC_MODE, rewrite};
 
-use crate::transport::platform::Platform;
 use crate::{Client, ClientConfig};
 
 const LEARNT_NODES_FORMAT: &str = "unibus.nodes.v1";
@@ -59,13 +58,13 @@ impl ProfileNodes {
 
     /// Gives a client the addresses that [`config`](Self::config) left out, as a fallback if none of the others
     /// answers.
-    pub fn complete<P: Platform>(&self, client: &Client<P>) {
+    pub fn complete(&self, client: &Client) {
         client.add_nodes(if self.learnt.all_replaced { &self.written } else { &self.learnt.nodes });
     }
 
     /// Saves the node addresses that a client has learnt, and returns whether they had changed. The profile itself is
     /// never written. If the profile's file is read-only, nothing is saved.
-    pub fn follow<P: Platform>(&mut self, client: &Client<P>) -> io::Result<bool> {
+    pub fn follow(&mut self, client: &Client) -> io::Result<bool> {
         self.save_learnt_nodes(client.node_addresses(), client.node_in_use())
     }
 

@@ -7,7 +7,6 @@ use unibus_proto::v1::ContentDigest;
 use super::keyrings::keyring::derive_secret;
 use crate::headers::{TRACEPARENT, TRACESTATE};
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::Platform;
 use crate::{Client, Message, MessageId};
 
 /// The SHA-256 of the headers and bodies of the messages that are published under one message id. For an encrypted
@@ -50,7 +49,7 @@ pub(crate) enum Digester {
 
 impl Digester {
     /// Creates the digester for an encrypted room, with a secret key derived from the client's device key.
-    pub fn secret<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
+    pub fn secret(client: &Client, room: RoomId) -> Self {
         let key = derive_secret(
             client.identity().device_key.as_bytes(),
             &[b"content-digest", &client.cluster_id().0, &room.0],

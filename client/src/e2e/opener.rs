@@ -12,12 +12,12 @@ use unibus_proto::warning::WarningCode;
 
 use super::messages::ahead::ParallelDecryption;
 use super::{Opened, Refusal, Sealer};
-use crate::{Error, ErrorCode, Item, Platform, Reason, Received, Situation, TokioPlatform};
+use crate::{Error, ErrorCode, Item, Reason, Received, Situation};
 
 /// Decrypts the messages of encrypted rooms, verifies those of signed rooms, and passes all others through.
 #[doc(hidden)]
-pub struct Opener<P: Platform = TokioPlatform> {
-    sealer: Sealer<P>,
+pub struct Opener {
+    sealer: Sealer,
     /// The rooms known to be neither encrypted nor signed, with their subjects. Their messages need no further lookup.
     plain_rooms: BTreeMap<RoomId, Arc<str>>,
     has_opened: bool,
@@ -35,9 +35,9 @@ pub struct Opener<P: Platform = TokioPlatform> {
     decrypting_ahead: Option<(usize, ParallelDecryption)>,
 }
 
-impl<P: Platform> Opener<P> {
+impl Opener {
     /// Creates an opener. Nothing is sent yet.
-    pub fn new(sealer: Sealer<P>) -> Self {
+    pub fn new(sealer: Sealer) -> Self {
         Self {
             sealer,
             plain_rooms: BTreeMap::new(),

@@ -7,33 +7,33 @@ use unibus_proto::v1;
 use super::Sealer;
 use super::digest::Digester;
 use super::sealer::LookupPurpose;
-use crate::{Error, Platform};
+use crate::Error;
 
 /// A [`Sealer`] that is bound to one encrypted room. Clones share all state.
 ///
 /// It seals with a [`KeyringSession`](super::KeyringSession) where it can, and otherwise
 /// [with letters](Self::publish_with_letters).
-pub(crate) struct RoomSealer<P: Platform> {
-    pub sealer: Sealer<P>,
+pub(crate) struct RoomSealer {
+    pub sealer: Sealer,
     pub room: RoomId,
 }
 
-impl<P: Platform> Clone for RoomSealer<P> {
+impl Clone for RoomSealer {
     fn clone(&self) -> Self {
         Self::new(&self.sealer, self.room)
     }
 }
 
-impl<P: Platform> RoomSealer<P> {
+impl RoomSealer {
     /// Restricts `sealer` to one encrypted room that it has already looked up and verified. The result shares its state
     /// with `sealer`.
-    pub fn new(sealer: &Sealer<P>, room: RoomId) -> Self {
+    pub fn new(sealer: &Sealer, room: RoomId) -> Self {
         let Sealer { client, shared, state } = sealer;
         Self { sealer: Sealer { client: client.clone(), shared: shared.clone(), state: state.clone() }, room }
     }
 
     /// Verifies the room that a node has just named for a subject. Returns `None` if it is a plaintext room.
-    pub async fn resolve(sealer: Sealer<P>, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
+    pub async fn resolve(sealer: Sealer, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
         let encrypted = sealer.resolve_for(subject, room, LookupPurpose::Publish).await?;
         Ok(encrypted.map(|room| Self { sealer, room }))
     }

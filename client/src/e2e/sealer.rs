@@ -20,7 +20,6 @@ use super::store::{KeyStore, Records, Store};
 use super::trust::people::GuestCache;
 use super::trust::roster::Roster;
 use super::{Refusal, Trust};
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
 
 use super::keyrings::audience::Audience;
@@ -33,8 +32,8 @@ use super::state::firings::SeenFirings;
 
 /// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
 /// to trust. Any number of sealers of a device may run at once, even in different programs.
-pub struct Sealer<P: Platform> {
-    pub(super) client: Client<P>,
+pub struct Sealer {
+    pub(super) client: Client,
     pub(super) shared: Arc<SharedByForks>,
     pub(super) state: Arc<Mutex<SealerState>>,
 }
@@ -125,16 +124,16 @@ fn name_room_in_error(error: Error, subject: &Subject) -> Error {
     Error { message: format!("room {subject}: {}", error.message.replace("SUBJECT", subject.as_str())), ..error }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Creates a sealer that keeps its sessions in `dir`. Nothing is sent or written yet.
     #[doc(hidden)]
-    pub fn new(client: Client<P>, dir: &Path) -> Self {
+    pub fn new(client: Client, dir: &Path) -> Self {
         Self::with_store(client, KeyStore::in_dir(dir))
     }
 
     /// Creates a sealer with a key store. Nothing is sent or written yet.
     #[doc(hidden)]
-    pub fn with_store(client: Client<P>, keys: KeyStore) -> Self {
+    pub fn with_store(client: Client, keys: KeyStore) -> Self {
         Self::of(client, keys, Trust::default())
     }
 
@@ -149,7 +148,7 @@ impl<P: Platform> Sealer<P> {
         Self::of(self.client, keys, self.shared.trust.clone())
     }
 
-    fn of(client: Client<P>, keys: KeyStore, trust: Trust) -> Self {
+    fn of(client: Client, keys: KeyStore, trust: Trust) -> Self {
         let shared = SharedByForks {
             keys,
             trust,
@@ -171,7 +170,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Returns the client of the device for which this sealer encrypts and decrypts.
-    pub(crate) fn client(&self) -> &Client<P> {
+    pub(crate) fn client(&self) -> &Client {
         &self.client
     }
 
@@ -197,14 +196,14 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Reads records of the key store in one transaction. See [`Store::read`].
-    pub(super) async fn read<T>(&self, read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>) -> Result<T, Error> {
+    pub(super) async fn read<T>(&self, read: impl FnOnce(&Records<'_>) -> Result<T, Error>) -> Result<T, Error> {
         self.store().await?.read(&self.client.core.platform, read).await
     }
 
     /// Changes records of the key store in one transaction. See [`Store::change`].
     pub(super) async fn change<T>(
         &self,
-        change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
+        change: impl FnOnce(&mut Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         self.store().await?.change(&self.client.core.platform, change).await
     }

@@ -28,7 +28,7 @@ use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 
 use crate::error::reason::Detail;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::{SharedPlatform, random};
 use crate::{Error, ErrorCode, Situation};
 
 const RECORDS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("records");
@@ -70,9 +70,9 @@ impl KeyStore {
 
     /// Returns the store of a device for one cluster. A cluster that was restored under a new certificate authority
     /// gets a separate store, which begins as a copy, because the original cluster may still be running.
-    pub(super) async fn of<P: Platform>(
+    pub(super) async fn of(
         &self,
-        platform: &P,
+        platform: &SharedPlatform,
         identity: &Identity,
         cluster: ClusterId,
     ) -> Result<Store, Error> {
@@ -191,7 +191,7 @@ impl Store {
 
     /// Copies the key store's file to `path`. The copy is first written to the file of the temporary store `draft`.
     /// Does nothing if another program creates `path` first.
-    async fn copy<P: Platform>(&self, platform: &P, draft: &Self, path: &Path) -> Result<(), Error> {
+    async fn copy(&self, platform: &SharedPlatform, draft: &Self, path: &Path) -> Result<(), Error> {
         let copy = || fs::copy(&self.path, &draft.path).and_then(|_| fs::File::open(&draft.path)?.sync_all());
         self.read(platform, |_| copy().map_err(|error| store_error(path, error))).await?;
         match fs::hard_link(&draft.path, path) {
@@ -201,20 +201,20 @@ impl Store {
     }
 
     /// Reads records. This syncs nothing, and other readers need not wait.
-    pub async fn read<P: Platform, T>(
+    pub async fn read<T>(
         &self,
-        platform: &P,
-        read: impl FnOnce(&Records<'_, P>) -> Result<T, Error>,
+        platform: &SharedPlatform,
+        read: impl FnOnce(&Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let file = self.open(platform, Self::open_to_read).await?;
         read(&self.begin_transaction(platform, file))
     }
 
     /// Reads and changes records, and commits the changes unless `change` fails.
-    pub async fn change<P: Platform, T>(
+    pub async fn change<T>(
         &self,
-        platform: &P,
-        change: impl FnOnce(&mut Records<'_, P>) -> Result<T, Error>,
+        platform: &SharedPlatform,
+        change: impl FnOnce(&mut Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let open = if self.unwritable()?.is_none() { Self::open_to_write } else { Self::open_to_read };
         let file = self.open(platform, open).await?;
@@ -224,7 +224,7 @@ impl Store {
         Ok(result)
     }
 
-    fn begin_transaction<P: Platform>(&self, platform: &P, file: OpenDatabase) -> Records<'_, P> {
+    fn begin_transaction(&self, platform: &SharedPlatform, file: OpenDatabase) -> Records<'_> {
         Records {
             store: self,
             platform: platform.clone(),
@@ -252,9 +252,9 @@ impl Store {
     }
 
     /// Opens the file once no other program has locked it.
-    async fn open<P: Platform>(
+    async fn open(
         &self,
-        platform: &P,
+        platform: &SharedPlatform,
         open: fn(&Self) -> Result<OpenDatabase, DatabaseError>,
     ) -> Result<OpenDatabase, Error> {
         let begun = platform.now();
@@ -284,16 +284,16 @@ enum OpenDatabase {
 }
 
 /// A transaction on the key store, through which named records are read and changed.
-pub(super) struct Records<'a, P> {
+pub(super) struct Records<'a> {
     store: &'a Store,
-    platform: P,
+    platform: SharedPlatform,
     file: OpenDatabase,
     in_memory_changes: MutexGuard<'a, Changes>,
     /// The records that this transaction has written or removed, and not committed yet.
     changes: Changes,
 }
 
-impl<P: Platform> Records<'_, P> {
+impl Records<'_> {
     /// Reads a record, uncommitted changes included.
     pub fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let opened = match self.changes.get(name).or_else(|| self.in_memory_changes.get(name)) {

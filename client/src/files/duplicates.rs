@@ -6,9 +6,9 @@ use unibus_proto::v1::Header;
 
 use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::publish::compare::StoredMessages;
-use crate::{Comparison, Error, Message, MessageId, Platform, RoomPublisher};
+use crate::{Comparison, Error, Message, MessageId, RoomPublisher};
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Returns the sequence of the message that was first stored under an id, or `None` if the room does not know the
     /// id.
     pub(super) async fn find_sequence_by_id(&self, id: &MessageId) -> Result<Option<Sequence>, Error> {

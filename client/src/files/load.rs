@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::bus::invalid_error;
-use crate::{Error, Platform, Received, Unibus};
+use crate::{Error, Received, Unibus};
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Replaces the body of a message that names a file with the file's content. Does nothing for other messages, or if
     /// `content_max` is 0. The error is `INVALID` for a file of more than `content_max` bytes.
     ///

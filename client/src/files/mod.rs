@@ -20,8 +20,7 @@ use crate::e2e::digest::ContentHash;
 use crate::publish::checking::unless_interrupted;
 use crate::read::reader::Entry;
 use crate::{
-    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Reason, Received,
-    RoomPublisher, TokioPlatform,
+    BlobReader, BlobWriter, Client, Comparison, Error, ErrorCode, Message, MessageId, Reason, Received, RoomPublisher,
 };
 use blob::TrackedUpload;
 use duplicates::hash_of_file;
@@ -47,9 +46,9 @@ pub struct StoredFile {
 
 /// Uploads a file piece by piece. Readers find the file only after [`finish`](Self::finish). An upload during which the
 /// cluster is restored fails with `OUT_OF_ORDER`.
-pub struct FileWriter<'a, P: Platform = TokioPlatform> {
-    upload: UploadRestoreCheck<P>,
-    publisher: &'a RoomPublisher<P>,
+pub struct FileWriter<'a> {
+    upload: UploadRestoreCheck,
+    publisher: &'a RoomPublisher,
     parts: BlobWriter,
     headers: Vec<Header>,
     /// True once the headers of the file's message were validated, which the first write or the end of the upload does.
@@ -68,13 +67,13 @@ struct UploadIdState {
 
 /// Detects a restore of the cluster during an upload, which may lose parts that were already acknowledged.
 #[derive(Clone)]
-struct UploadRestoreCheck<P: Platform> {
-    client: Client<P>,
+struct UploadRestoreCheck {
+    client: Client,
     name: String,
     last_restore_ms: Option<u64>,
 }
 
-impl<P: Platform> UploadRestoreCheck<P> {
+impl UploadRestoreCheck {
     /// Fails if the cluster was restored since the upload began.
     async fn require_no_restore(&self) -> Result<(), Error> {
         if self.client.last_restore_ms().await? == self.last_restore_ms {
@@ -108,13 +107,13 @@ impl<P: Platform> UploadRestoreCheck<P> {
 /// # Ok(())
 /// # }
 /// ```
-pub struct FileReader<P: Platform = TokioPlatform> {
+pub struct FileReader {
     name: String,
     size: u64,
-    parts: Box<BlobReader<P>>,
+    parts: Box<BlobReader>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
     ///
     /// The call cannot rewind `content`. If it fails after it has read bytes, the error says so, and its
@@ -202,11 +201,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn begin_file<'a>(
-        &self,
-        publisher: &'a RoomPublisher<P>,
-        name: &str,
-    ) -> Result<FileWriter<'a, P>, Error> {
+    pub async fn begin_file<'a>(&self, publisher: &'a RoomPublisher, name: &str) -> Result<FileWriter<'a>, Error> {
         let parts = Box::pin(self.client.begin_blob(parse_room_id(publisher.room())?.into(), name, true));
         let (parts, last_restore_ms) = try_join(parts, Box::pin(self.client.last_restore_ms())).await?;
         let upload = UploadRestoreCheck { client: self.client.clone(), name: name.into(), last_restore_ms };
@@ -232,10 +227,10 @@ impl<P: Platform> Unibus<P> {
     /// ```
     pub async fn begin_file_with_id<'a>(
         &self,
-        publisher: &'a RoomPublisher<P>,
+        publisher: &'a RoomPublisher,
         name: &str,
         id: impl Into<MessageId>,
-    ) -> Result<FileWriter<'a, P>, Error> {
+    ) -> Result<FileWriter<'a>, Error> {
         let id = id.into();
         id.check()?;
         let (writer, first) =
@@ -258,7 +253,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader<P>, Error> {
+    pub async fn get_file(&self, room: &str, sequence: u64) -> Result<FileReader, Error> {
         let file = match self.read_one(room, sequence).await? {
             Entry::Message(opened) => self.file_of(&opened.into_message()?)?,
             Entry::Roster(_) | Entry::Absent => None,
@@ -309,7 +304,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader<P>>, Error> {
+    pub fn file_of(&self, message: &Received) -> Result<Option<FileReader>, Error> {
         let Some(blob) = message.blob() else { return Ok(None) };
         let name = blob.name.clone();
         let size = blob.size;
@@ -318,7 +313,7 @@ impl<P: Platform> Unibus<P> {
     }
 }
 
-impl<P: Platform> FileWriter<'_, P> {
+impl FileWriter<'_> {
     /// Adds a header to the message that names the file. Add it before the first write, which checks the headers
     /// before any part is stored.
     ///
@@ -554,7 +549,7 @@ fn require_parts_retained(blob: &Blob, floor: u64) -> Result<(), Error> {
     Err(Error::new(ErrorCode::QuotaExceeded, message).after_partial_effect())
 }
 
-impl<P: Platform> FileReader<P> {
+impl FileReader {
     /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
     ///
     /// See the example of [`FileReader`].

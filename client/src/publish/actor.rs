@@ -22,7 +22,7 @@ use crate::error::reason::PUBLISHER_STOPPED;
 use crate::transport::core::Core;
 use crate::transport::failover::{Deadline, Failover};
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// Maximum number of immediate resends in a row without progress. Beyond that, reordered requests are not the cause, so
@@ -63,8 +63,8 @@ pub(super) struct Producer {
     pub is_retired: Arc<AtomicBool>,
 }
 
-pub(super) struct PublishTask<P: Platform> {
-    core: Arc<Core<P>>,
+pub(super) struct PublishTask {
+    core: Arc<Core>,
     room: RoomId,
     shard: GroupId,
     producer: Producer,
@@ -103,9 +103,9 @@ pub(super) struct PublishTask<P: Platform> {
     timer: Option<(Duration, BoxFuture<'static, ()>)>,
 }
 
-impl<P: Platform> PublishTask<P> {
+impl PublishTask {
     pub fn new(
-        core: Arc<Core<P>>,
+        core: Arc<Core>,
         room: RoomId,
         shard: GroupId,
         producer: Producer,

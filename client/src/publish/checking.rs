@@ -11,7 +11,7 @@ use unibus_proto::limits::{BATCH_MESSAGES_MAX, PRODUCER_WINDOW};
 use super::publisher::into_batch_error;
 use super::verdict::{CheckedAcks, reused_id_error, verdict_on_new_id};
 use crate::message::ack::AckFuture;
-use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Platform, Receipt, RoomPublisher};
+use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Receipt, RoomPublisher};
 
 /// Maximum number of messages that wait for their verdict. It is what the earlier stages hold, so that only slow
 /// comparisons make a caller wait.
@@ -30,7 +30,7 @@ pub(super) struct Unchecked {
     verdict: oneshot::Sender<Comparison>,
 }
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Gives the nodes' `answer` to the messages of one id its verdict. Fails if the room has dropped other content.
     pub(super) async fn judge(
         &self,
@@ -150,7 +150,7 @@ fn with_verdict(receipt: AckFuture, mut verdict: oneshot::Receiver<Comparison>) 
 }
 
 /// Runs until the publisher is dropped and every message has its verdict.
-async fn check_in_order<P: Platform>(publisher: RoomPublisher<P>, mut queue: mpsc::Receiver<Unchecked>) {
+async fn check_in_order(publisher: RoomPublisher, mut queue: mpsc::Receiver<Unchecked>) {
     let mut unanswered = None;
     loop {
         if unanswered.is_none() {

@@ -14,14 +14,14 @@ use super::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::e2e::Sealer;
 use crate::e2e::digest::hash_messages;
 use crate::transport::core::unary;
-use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Platform, Received, RoomPublisher};
+use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Received, RoomPublisher};
 
 /// Number of ranges of sequences that the nodes record for a batch. They list no messages beyond these.
 const LISTED_RUNS_MAX: usize = 64;
 
 unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Looks up what a room remembers about up to 256 message ids.
     async fn find_ids(&self, room: &v1::Room, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
         let find_ids = ids.into_iter().map(|id| *id.0).collect();
@@ -30,7 +30,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Finds out whether duplicates have the same content as what was first published under their ids. Each element of
     /// `duplicates` has the id, the message or the messages of the batch, and the acknowledgement of the first of them.
     /// [`send_checked`](Self::send_checked) publishes and compares in one call.
@@ -188,18 +188,18 @@ fn listed_sequences(found: &FoundId, count: usize) -> Vec<u64> {
 }
 
 /// Reads messages of a publisher's room by sequence. It reads ahead, because most requested sequences are consecutive.
-pub(crate) struct StoredMessages<P: Platform> {
-    client: Client<P>,
+pub(crate) struct StoredMessages {
+    client: Client,
     room: Box<v1::Room>,
-    sealer: Option<Sealer<P>>,
+    sealer: Option<Sealer>,
     page_size: u32,
     /// The range of room sequences that was read into the cache `page`.
     covered: Range<u64>,
     page: Vec<Received>,
 }
 
-impl<P: Platform> StoredMessages<P> {
-    pub fn new(publisher: &RoomPublisher<P>, expected: usize) -> Self {
+impl StoredMessages {
+    pub fn new(publisher: &RoomPublisher, expected: usize) -> Self {
         let sealer = publisher.sealer.as_ref().map(|room| room.sealer.fork());
         let page_size = expected.clamp(1, BATCH_MESSAGES_MAX) as u32;
         let room = Box::new(publisher.room().clone());

@@ -9,14 +9,13 @@ use std::time::Duration;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::v1;
 
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 /// Maximum time by which a client's clock may be ahead of the timestamps in the cluster's log when the client opens a
 /// producer.
 pub(super) const CLOCK_AHEAD_MAX: Duration = Duration::from_secs(10 * 60);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Counts the messages of `producer` that the nodes have refused, each of which has used up a sequence number.
     /// `next` is the producer's next number. The search backwards through the room stops at messages stored before
     /// `since_ms`, in Unix milliseconds by the cluster's clock.

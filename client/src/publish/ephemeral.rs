@@ -27,7 +27,6 @@ use crate::message::ack::Ack;
 use crate::transport::core::Core;
 use crate::transport::failover::Failover;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{ClientEvent, Error, ErrorCode};
 
@@ -38,8 +37,8 @@ pub(crate) const DEFERRED_BATCH_BYTES_MAX: usize = 64 << 10;
 /// The batches whose acknowledgements are deferred. Each future ends when its messages have their answers.
 type DeferredBatches = FuturesUnordered<BoxFuture<'static, ()>>;
 
-pub(super) struct EphemeralTask<P: Platform> {
-    sender: BatchSender<P>,
+pub(super) struct EphemeralTask {
+    sender: BatchSender,
     room: RoomId,
     producer: ProducerId,
     inbox: Inbox,
@@ -50,13 +49,13 @@ pub(super) struct EphemeralTask<P: Platform> {
 
 /// Takes a batch to a node.
 #[derive(Clone)]
-struct BatchSender<P: Platform> {
-    core: Arc<Core<P>>,
+struct BatchSender {
+    core: Arc<Core>,
     timeout: Duration,
 }
 
-impl<P: Platform> EphemeralTask<P> {
-    pub fn new(core: Arc<Core<P>>, room: RoomId, producer: ProducerId, timeout: Duration, inbox: Inbox) -> Self {
+impl EphemeralTask {
+    pub fn new(core: Arc<Core>, room: RoomId, producer: ProducerId, timeout: Duration, inbox: Inbox) -> Self {
         let sender = BatchSender { core, timeout };
         Self { sender, room, producer, inbox, next_number: 1, deferred: DeferredBatches::new() }
     }
@@ -135,7 +134,7 @@ async fn run_beside<T>(deferred: &mut DeferredBatches, work: impl Future<Output 
     }
 }
 
-impl<P: Platform> BatchSender<P> {
+impl BatchSender {
     /// Sends the request with the messages of `batch`, and gives each of them its answer.
     async fn send(self, batch: Vec<QueuedMessage>, request: PublishRequest) {
         match self.send_with_retries(request).await {

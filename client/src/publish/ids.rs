@@ -11,9 +11,9 @@ use super::verdict::CheckedAcks;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
-use crate::{Ack, Error, Message, MessageId, Platform, RoomPublisher};
+use crate::{Ack, Error, Message, MessageId, RoomPublisher};
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
     /// is then a `duplicate` with the sequence of the first message. Other content under the same id fails with
     /// `ID_REUSED`, unless the id [keeps the first](MessageId::keep_first). The publisher stays usable after that error.

@@ -1,25 +1,22 @@
 //! Copying a timeline into a room: messages and the parts of files, numbered by one producer.
 
-use std::marker::PhantomData;
-
 use bytes::Bytes;
 use futures::FutureExt;
 use unibus_proto::v1::Upload;
 
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::{AckFuture, RoomSealer};
-use crate::{Error, Message, Platform, Publisher, TokioPlatform};
+use crate::{Error, Message, Publisher};
 
 /// Publishes the entries of another timeline, such as that of a backup, and continues where an earlier run stopped.
 /// Unlike a [`RoomPublisher`](crate::RoomPublisher), it also accepts the stored parts of files. [`Unibus::close`] does
 /// not wait for an importer, so await its answers.
 #[doc(hidden)]
-pub struct Importer<P: Platform = TokioPlatform> {
+pub struct Importer {
     publisher: Publisher,
-    platform: PhantomData<P>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Opens an importer. It continues an earlier run of this device that had the same `name`, for up to a day.
     ///
     /// Cancel safe.
@@ -34,17 +31,17 @@ impl<P: Platform> Unibus<P> {
     /// # }
     /// ```
     #[doc(hidden)]
-    pub async fn importer(&self, room: &str, name: &str) -> Result<Importer<P>, Error> {
+    pub async fn importer(&self, room: &str, name: &str) -> Result<Importer, Error> {
         let subject = parse_subject(room)?;
         let room = self.client.look_up_room_for_publishing((&subject).into()).await?;
         let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
         let publisher =
             self.client.publisher(&subject).in_room(room).named(name).go_on().open_with_sealer(sealer).await?;
-        Ok(Importer { publisher, platform: PhantomData })
+        Ok(Importer { publisher })
     }
 }
 
-impl<P: Platform> Importer<P> {
+impl Importer {
     /// Returns the number of messages and file parts that earlier imports with the same name have published. The caller
     /// must skip that many.
     ///

@@ -11,11 +11,10 @@ use unibus_proto::v1::room_service_client::RoomServiceClient;
 use crate::rpc::rooms::RoomKey;
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::transport::signin::Authorization;
 use crate::{Client, Error};
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Looks up a room like [`room`](Self::room). If the client has no publish stream yet, it opens one meanwhile.
     pub(crate) async fn look_up_room_for_publishing(&self, room: RoomKey) -> Result<v1::Room, Error> {
         let mut lookup = pin!(self.room(room.clone()));
@@ -34,7 +33,7 @@ impl<P: Platform> Client<P> {
 
 /// Opens the publish stream to the likely leader of a room. Failures are ignored, because the publisher repeats any
 /// step that fails here.
-async fn open_stream_early<P: Platform>(core: Arc<Core<P>>, room: RoomKey, token: Authorization) -> Option<()> {
+async fn open_stream_early(core: Arc<Core>, room: RoomKey, token: Authorization) -> Option<()> {
     let node = core.node(&core.target(Target::Any)).await.ok()?;
     let watch = node.link.watch();
     let rpc = Rpc::new(&watch, token);

@@ -23,9 +23,7 @@ use crate::bus::{Unibus, parse_subject};
 use crate::message::ack::AckFuture;
 use crate::transport::platform::timeout;
 use crate::transport::trace;
-use crate::{
-    Ack, Comparison, Error, ErrorCode, Message, Platform, Publication, PublisherBuilder, RoomPublisher, TokioPlatform,
-};
+use crate::{Ack, Comparison, Error, ErrorCode, Message, Publication, PublisherBuilder, RoomPublisher};
 
 /// Time without messages after which a room is forgotten, so that a program can write to any number of rooms.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -55,8 +53,8 @@ const WAITING_BYTES_MIN: usize = 1 << 10;
 /// # }
 /// ```
 #[derive(Clone)]
-pub struct Outbox<P: Platform = TokioPlatform> {
-    bus: Unibus<P>,
+pub struct Outbox {
+    bus: Unibus,
     room: Arc<str>,
     was_encrypted: Arc<AtomicBool>,
 }
@@ -67,11 +65,11 @@ pub type Answer = Result<(Ack, Option<Comparison>), Error>;
 /// Completes a message for the room that its subject names when it is sent, or refuses that room.
 pub(crate) type Prepare = Box<dyn Fn(&Room, Message) -> Result<Message, Error> + Send + Sync>;
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Returns the outbox of a room. Nothing is sent yet, and the call fails only if `room` is no valid subject.
     ///
     /// See the example of [`Outbox`].
-    pub fn outbox(&self, room: &str) -> Result<Outbox<P>, Error> {
+    pub fn outbox(&self, room: &str) -> Result<Outbox, Error> {
         parse_subject(room)?;
         Ok(Outbox { bus: self.clone(), room: room.into(), was_encrypted: Arc::default() })
     }
@@ -90,8 +88,8 @@ impl<P: Platform> Unibus<P> {
         });
     }
 
-    fn queue_command(&self, room: &str, action: impl FnOnce(&Closing) -> Action<P>) {
-        let queues = self.feature_state.get::<Queues<P>>();
+    fn queue_command(&self, room: &str, action: impl FnOnce(&Closing) -> Action) {
+        let queues = self.feature_state.get::<Queues>();
         let mut by_room = queues.0.lock();
         // A task removes its queue before it ends, unless it has panicked or its runtime has stopped.
         let queue = match by_room.get(room).filter(|queue| !queue.commands.is_closed()) {
@@ -106,7 +104,7 @@ impl<P: Platform> Unibus<P> {
     }
 }
 
-impl<P: Platform> Outbox<P> {
+impl Outbox {
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
     /// stores nothing.
     ///
@@ -147,7 +145,7 @@ impl<P: Platform> Outbox<P> {
 
     async fn wait_and_queue(&self, publication: Publication, done: impl FnOnce(Answer) + Send + 'static) {
         let bytes = publication.message.size().clamp(WAITING_BYTES_MIN, WAITING_BYTES_MAX) as u32;
-        let queues = self.bus.feature_state.get::<Queues<P>>();
+        let queues = self.bus.feature_state.get::<Queues>();
         let space = queues.0.lock().get(&*self.room).map(|queue| queue.space.clone());
         let space = match space {
             Some(space) => space.acquire_many_owned(bytes).await.ok(),
@@ -165,7 +163,7 @@ impl<P: Platform> Outbox<P> {
     pub(crate) async fn with_publisher<T, F: Future<Output = Result<T, Error>>>(
         &self,
         ttl: Option<Duration>,
-        call: impl Fn(RoomPublisher<P>) -> F,
+        call: impl Fn(RoomPublisher) -> F,
     ) -> Result<T, Error> {
         let platform = &self.bus.client.core.platform;
         let mut is_repeated = false;
@@ -190,30 +188,30 @@ impl<P: Platform> Outbox<P> {
 }
 
 /// The queues of a bus, by subject.
-struct Queues<P: Platform>(Mutex<BTreeMap<String, Queue<P>>>);
+struct Queues(Mutex<BTreeMap<String, Queue>>);
 
-impl<P: Platform> Default for Queues<P> {
+impl Default for Queues {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-struct Queue<P: Platform> {
-    commands: mpsc::UnboundedSender<Command<P>>,
+struct Queue {
+    commands: mpsc::UnboundedSender<Command>,
     /// The bytes that may still wait for the publisher.
     space: Arc<Semaphore>,
     closing: Arc<Closing>,
 }
 
-struct Command<P: Platform> {
-    action: Action<P>,
+struct Command {
+    action: Action,
     queued_at: Duration,
 }
 
-enum Action<P: Platform> {
+enum Action {
     Publish(QueuedMessage),
     /// Asks for a handle to the publisher.
-    Lend(oneshot::Sender<Result<(RoomPublisher<P>, Opening), Error>>),
+    Lend(oneshot::Sender<Result<(RoomPublisher, Opening), Error>>),
     /// Ends the publisher. `Unibus::close` waits until the participant is dropped.
     Close(#[allow(dead_code, reason = "it is only dropped")] Participant),
 }
@@ -287,14 +285,14 @@ impl Opening {
     }
 }
 
-struct OutboxTask<P: Platform> {
+struct OutboxTask {
     /// A bus without the queues, so that dropping the program's last handle ends the task.
-    bus: Unibus<P>,
+    bus: Unibus,
     room: String,
-    queues: Weak<Queues<P>>,
+    queues: Weak<Queues>,
     /// Commands that come before those in the channel `commands`.
-    backlog: VecDeque<Command<P>>,
-    commands: mpsc::UnboundedReceiver<Command<P>>,
+    backlog: VecDeque<Command>,
+    commands: mpsc::UnboundedReceiver<Command>,
     closing: Arc<Closing>,
     participant: Participant,
 }
@@ -306,8 +304,8 @@ struct SentMessage {
     answer: Result<CheckedFuture, Error>,
 }
 
-impl<P: Platform> OutboxTask<P> {
-    fn spawn(bus: &Unibus<P>, room: &str, queues: &Arc<Queues<P>>) -> Queue<P> {
+impl OutboxTask {
+    fn spawn(bus: &Unibus, room: &str, queues: &Arc<Queues>) -> Queue {
         let (sender, commands) = mpsc::unbounded_channel();
         let closing = bus.client.core.shared::<Closing>();
         let task = Self {
@@ -340,7 +338,7 @@ impl<P: Platform> OutboxTask<P> {
         }
     }
 
-    fn try_next(&mut self) -> Option<Command<P>> {
+    fn try_next(&mut self) -> Option<Command> {
         if self.participant.is_closing() {
             // Clones of a closed bus stay usable, so `close` waits only for the commands that are queued now.
             let participant = std::mem::replace(&mut self.participant, self.closing.outboxes.join());
@@ -352,7 +350,7 @@ impl<P: Platform> OutboxTask<P> {
     }
 
     /// Returns the next command, or removes the queue if it is empty.
-    fn next_or_forget_room(&mut self) -> Option<Command<P>> {
+    fn next_or_forget_room(&mut self) -> Option<Command> {
         let Some(queues) = self.queues.upgrade() else { return self.try_next() };
         // Commands are queued under this lock, so none can arrive before the removal.
         let mut by_room = queues.0.lock();
@@ -364,7 +362,7 @@ impl<P: Platform> OutboxTask<P> {
     }
 
     /// Waits for the next command. Returns `None` if the room is idle or the bus was dropped. Cancel safe.
-    async fn wait_for_command(&mut self) -> Option<Command<P>> {
+    async fn wait_for_command(&mut self) -> Option<Command> {
         let idle = self.bus.client.core.platform.sleep(IDLE_TIMEOUT);
         tokio::select! {
             biased;
@@ -391,7 +389,7 @@ impl<P: Platform> OutboxTask<P> {
 
     /// Uses `publisher` until it fails, the room is idle or the bus closes. Then waits for all its answers, so that the
     /// messages of the next publisher cannot overtake them, and releases its producer.
-    async fn publish_until_end(&mut self, publisher: RoomPublisher<P>, opening: Opening) {
+    async fn publish_until_end(&mut self, publisher: RoomPublisher, opening: Opening) {
         let (sent, unanswered) = mpsc::unbounded_channel();
         let (failure, failed) = oneshot::channel();
         let sending = self.send_commands(&publisher, opening, sent, failed);
@@ -406,7 +404,7 @@ impl<P: Platform> OutboxTask<P> {
 
     async fn send_commands(
         &mut self,
-        publisher: &RoomPublisher<P>,
+        publisher: &RoomPublisher,
         opening: Opening,
         sent: mpsc::UnboundedSender<SentMessage>,
         mut failed: oneshot::Receiver<()>,
@@ -472,8 +470,8 @@ impl Draft {
     }
 }
 
-async fn submit<P: Platform>(
-    publisher: &mut RoomPublisher<P>,
+async fn submit(
+    publisher: &mut RoomPublisher,
     Publication { message, id, ttl }: Publication,
 ) -> Result<CheckedFuture, Error> {
     publisher.set_ttl(ttl)?;
@@ -485,12 +483,12 @@ async fn submit<P: Platform>(
 
 /// Passes the answers of `publisher` to their callers, and drops `failure` if it must be replaced. Returns the messages
 /// that the next publisher sends again.
-async fn pass_answers_on<P: Platform>(
-    publisher: &RoomPublisher<P>,
+async fn pass_answers_on(
+    publisher: &RoomPublisher,
     opening: Opening,
     mut unanswered: mpsc::UnboundedReceiver<SentMessage>,
     failure: oneshot::Sender<()>,
-) -> Vec<Command<P>> {
+) -> Vec<Command> {
     let mut failure = Some(failure);
     let mut resends: Vec<(QueuedMessage, Duration, Error)> = Vec::new();
     while let Some(SentMessage { message, queued_at, answer }) = unanswered.recv().await {
@@ -530,7 +528,7 @@ async fn pass_answers_on<P: Platform>(
 }
 
 /// Returns whether `error` concerns only its message, so that `publisher` can go on.
-fn is_own_refusal<P: Platform>(publisher: &RoomPublisher<P>, error: &Error) -> bool {
+fn is_own_refusal(publisher: &RoomPublisher, error: &Error) -> bool {
     let is_refusal = matches!(error.code, ErrorCode::IdReused | ErrorCode::Invalid | ErrorCode::QuotaExceeded);
     is_refusal && !publisher.publisher.is_retired()
 }

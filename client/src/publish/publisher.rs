@@ -23,14 +23,14 @@ use super::signer::Signer;
 use crate::e2e::RoomSealer;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::transport::{retries, trace};
 use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey};
 
 /// The settings of a publisher that is about to be opened. See
 /// [`Unibus::publisher_with`](crate::Unibus::publisher_with).
-pub struct PublisherBuilder<P: Platform> {
-    client: Client<P>,
+pub struct PublisherBuilder {
+    client: Client,
     room: RoomKey,
     /// The room, if the caller has just looked it up, so that opening needs no second lookup.
     looked_up_room: Option<Box<v1::Room>>,
@@ -46,10 +46,10 @@ pub struct PublisherBuilder<P: Platform> {
     pub(crate) keeps_protocol_headers: bool,
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Prepares a publisher for a room. By default it gets a new producer id.
     #[doc(hidden)]
-    pub fn publisher(&self, room: impl Into<RoomKey>) -> PublisherBuilder<P> {
+    pub fn publisher(&self, room: impl Into<RoomKey>) -> PublisherBuilder {
         let timeout = self.core.config.patience;
         let (client, room) = (self.clone(), room.into());
         PublisherBuilder {
@@ -68,7 +68,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> PublisherBuilder<P> {
+impl PublisherBuilder {
     /// Publishes under this producer id. No other publisher may use the id at the same time.
     #[doc(hidden)]
     pub fn producer_id(mut self, id: ProducerId) -> Self {
@@ -229,7 +229,7 @@ impl<P: Platform> PublisherBuilder<P> {
 
     /// Like [`open`](Self::open). If `sealer` is given, the publisher gets a background task that encrypts all its
     /// messages with it.
-    pub(crate) async fn open_with_sealer(self, sealer: Option<RoomSealer<P>>) -> Result<Publisher, Error> {
+    pub(crate) async fn open_with_sealer(self, sealer: Option<RoomSealer>) -> Result<Publisher, Error> {
         let mut publisher = self.open().await?;
         publisher.sealing = sealer.map(|sealer| SealingStage::start(sealer, &publisher));
         Ok(publisher)

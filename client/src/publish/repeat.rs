@@ -8,7 +8,7 @@ use unibus_proto::limits::PRODUCER_WINDOW;
 
 use super::compare::StoredMessages;
 use super::verdict::RepeatKey;
-use crate::{Client, Comparison, Error, ErrorCode, Message, Platform, RoomPublisher, TokioPlatform};
+use crate::{Client, Comparison, Error, ErrorCode, Message, RoomPublisher};
 
 /// The messages that earlier runs of a producer have published, with which a repeated run compares its input.
 ///
@@ -21,8 +21,8 @@ use crate::{Client, Comparison, Error, ErrorCode, Message, Platform, RoomPublish
 /// # Ok(())
 /// # }
 /// ```
-pub struct EarlierMessages<P: Platform = TokioPlatform> {
-    client: Client<P>,
+pub struct EarlierMessages {
+    client: Client,
     room: RoomId,
     subject: String,
     is_encrypted: bool,
@@ -34,7 +34,7 @@ pub struct EarlierMessages<P: Platform = TokioPlatform> {
     last_to_read: u64,
     /// The stored messages in descending order; `None` until they are searched.
     runs: Option<Vec<StoredRun>>,
-    stored: StoredMessages<P>,
+    stored: StoredMessages,
     /// True if the run has the resume point of the earlier one, which says that it has the same input.
     is_resumed: bool,
     has_difference: bool,
@@ -47,7 +47,7 @@ struct StoredRun {
     count: u64,
 }
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Returns the messages of this producer's earlier runs. Call it before you send any. They are those that
     /// [`published_before`](Self::published_before) counts or, if the publisher sends them again, those that the nodes
     /// will skip.
@@ -55,7 +55,7 @@ impl<P: Platform> RoomPublisher<P> {
     /// Cancel safe.
     ///
     /// See the example of [`EarlierMessages`].
-    pub async fn earlier_messages(&self) -> Result<EarlierMessages<P>, Error> {
+    pub async fn earlier_messages(&self) -> Result<EarlierMessages, Error> {
         let (count, last_number, last_to_read) = match self.publisher.last_earlier_number {
             Some(last_number) => (self.published_before(), last_number, self.published_before()),
             None => {
@@ -80,7 +80,7 @@ impl<P: Platform> RoomPublisher<P> {
     }
 }
 
-impl<P: Platform> EarlierMessages<P> {
+impl EarlierMessages {
     /// Returns the number of the messages.
     ///
     /// See the example of [`EarlierMessages`].

@@ -14,7 +14,6 @@ use unibus_proto::v1::publish_outcome::Outcome as MessageOutcome;
 use super::publisher::Publisher;
 use crate::transport::core::{Core, unary};
 use crate::transport::link::LONG_ROUND_TRIP;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 /// Time that is allowed for a connection's background tasks to write a small request to the socket.
@@ -89,7 +88,7 @@ impl FromStr for ResumePoint {
 
 unary!(publish_once, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Tells the nodes that a publisher has ended and will not be resumed. They then forget its producer within two
     /// minutes, instead of keeping it for the full time. Call it when all messages are answered.
     #[doc(hidden)]
@@ -120,7 +119,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> Core<P> {
+impl Core {
     /// Builds the publish request that asks for a producer's next number and stores nothing.
     fn next_number_request(&self, room: &v1::Room, producer: ProducerId, kept: Duration) -> v1::PublishRequest {
         v1::PublishRequest {

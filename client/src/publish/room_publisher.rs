@@ -14,10 +14,7 @@ use crate::e2e::RoomSealer;
 use crate::e2e::digest::Digester;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
-use crate::{
-    Ack, Client, Error, Message, MessageId, Platform, Publication, Publisher, PublisherBuilder, Receipt, ResumePoint,
-    TokioPlatform,
-};
+use crate::{Ack, Client, Error, Message, MessageId, Publication, Publisher, PublisherBuilder, Receipt, ResumePoint};
 
 /// Publishes to one room as a producer of its own, and stops at its first error. An [`Outbox`](crate::Outbox) goes on.
 ///
@@ -31,11 +28,11 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
-pub struct RoomPublisher<P: Platform = TokioPlatform> {
-    pub(crate) client: Client<P>,
+pub struct RoomPublisher {
+    pub(crate) client: Client,
     pub(crate) publisher: Arc<Publisher>,
     /// Encrypts the messages for the room's members; `None` in a plaintext room.
-    pub(super) sealer: Option<RoomSealer<P>>,
+    pub(super) sealer: Option<RoomSealer>,
     pub(super) pending: Arc<PendingPublishes>,
     /// The time to live of the messages that are sent through this handle.
     pub(super) ttl: Option<Duration>,
@@ -44,7 +41,7 @@ pub struct RoomPublisher<P: Platform = TokioPlatform> {
     pub(super) checking: OnceLock<mpsc::Sender<Unchecked>>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Opens a publisher. It encrypts its messages if the room is encrypted, and keeps their order.
     ///
     /// Cancel safe.
@@ -56,7 +53,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher<P>, Error> {
+    pub async fn publisher(&self, room: &str) -> Result<RoomPublisher, Error> {
         self.publisher_with(room, |publisher| publisher).await
     }
 
@@ -76,8 +73,8 @@ impl<P: Platform> Unibus<P> {
     pub async fn publisher_with(
         &self,
         room: &str,
-        set: impl FnOnce(PublisherBuilder<P>) -> PublisherBuilder<P>,
-    ) -> Result<RoomPublisher<P>, Error> {
+        set: impl FnOnce(PublisherBuilder) -> PublisherBuilder,
+    ) -> Result<RoomPublisher, Error> {
         let subject = parse_subject(room)?;
         let builder = set(self.client.publisher(&subject));
         let room = builder.look_up_room().await?;
@@ -103,7 +100,7 @@ impl<P: Platform> Unibus<P> {
     }
 }
 
-impl<P: Platform> RoomPublisher<P> {
+impl RoomPublisher {
     /// Returns another handle to this publisher, which does not keep the queue of its checking stage open.
     pub(super) fn without_checking_stage(&self) -> Self {
         Self {

@@ -17,7 +17,7 @@ use crate::e2e::{
     members_changed_error,
 };
 use crate::transport::{retries, trace};
-use crate::{Ack, Error, ErrorCode, Platform, Publisher, Receipt};
+use crate::{Ack, Error, ErrorCode, Publisher, Receipt, SharedPlatform};
 
 /// Number of messages that are encrypted in a row before the task passes arrived acknowledgements to the callers and
 /// takes new messages from its queue. With more than one run, the last run would stay short although messages wait.
@@ -28,7 +28,7 @@ const RUN_BYTES_TARGET: usize = 256 << 10;
 
 impl SealingStage {
     /// Spawns the task that encrypts messages and passes them on to the send queue of `publisher`.
-    pub(crate) fn start<P: Platform>(sealer: RoomSealer<P>, publisher: &Publisher) -> Self {
+    pub(crate) fn start(sealer: RoomSealer, publisher: &Publisher) -> Self {
         let platform = sealer.sealer.client().core.platform.clone();
         let task = SealingTask {
             platform: platform.clone(),
@@ -47,9 +47,9 @@ impl SealingStage {
     }
 }
 
-struct SealingTask<P: Platform> {
-    platform: P,
-    sealer: RoomSealer<P>,
+struct SealingTask {
+    platform: SharedPlatform,
+    sealer: RoomSealer,
     /// Whether the room stores its messages.
     is_stored: bool,
     /// The publisher's timeout, which also applies to the calls to the nodes that encryption needs.
@@ -71,7 +71,7 @@ struct InFlightMessage {
     sealed_at: Duration,
 }
 
-impl<P: Platform> SealingTask<P> {
+impl SealingTask {
     /// Runs until the publisher is dropped and every message has its answer.
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Vec<PendingMessage>>) {
         loop {

@@ -10,7 +10,7 @@ use unibus_proto::v1::{ActorProof, MessageSignature};
 
 use crate::Client;
 use crate::message::Message;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 
 pub(super) struct Signer {
     cluster: ClusterId,
@@ -31,7 +31,7 @@ impl fmt::Debug for Signer {
 impl Signer {
     /// Creates a signer with a new random id (the run id), which all its signatures carry. The client must have signed
     /// in.
-    pub fn new<P: Platform>(client: &Client<P>, room: RoomId) -> Self {
+    pub fn new(client: &Client, room: RoomId) -> Self {
         let cluster = client.cluster_id();
         let platform = client.core.platform.clone();
         let ActorProof { user_key, bundle } = client.identity().actor_proof(cluster);

@@ -17,7 +17,6 @@ use crate::Error;
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::link::CallWatchdog;
 use crate::transport::nodes::Node;
-use crate::transport::platform::Platform;
 use crate::transport::signin::Authorization;
 
 /// Timeout for opening a stream at a nearby node. A node opens it without asking other nodes, so one that takes longer
@@ -124,7 +123,7 @@ fn lock(routes: &Mutex<ReplyRoutes>) -> MutexGuard<'_, ReplyRoutes> {
     routes.lock()
 }
 
-impl<P: Platform> Core<P> {
+impl Core {
     pub(super) fn publish_streams(&self) -> Arc<PublishStreams> {
         self.shared()
     }

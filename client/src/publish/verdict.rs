@@ -16,7 +16,7 @@ use unibus_proto::reason::phrase::OTHER_CONTENT;
 use unibus_proto::warning::{Warning, WarningCode};
 
 use crate::Reason;
-use crate::{Ack, Client, Comparison, Error, ErrorCode, MessageId, Platform};
+use crate::{Ack, Client, Comparison, Error, ErrorCode, MessageId};
 
 /// Minimum time between two warnings about the skipped messages of a room.
 const SKIPPED_INTERVAL: Duration = Duration::from_secs(10);
@@ -118,7 +118,7 @@ impl VerdictWarnings {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Acts on the verdict `content` on something that was sent to `room` under `id`: fails if the room has dropped
     /// other content, and warns if that is unknown. `what` describes it.
     pub(crate) fn accept_verdict(

@@ -9,7 +9,6 @@ use unibus_proto::v1::{Delivery, Room, delivery};
 
 use super::page::{PageQuery, PageStart};
 use crate::rpc::rooms::RoomKey;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Item, Received, Start};
 
 /// Maximum number of entries that one step of a search reads.
@@ -56,7 +55,7 @@ impl Seen {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the message at a sequence without decrypting it, or `None` if that entry is not a message.
     pub(crate) async fn message_at(&self, room: &Subject, sequence: Sequence) -> Result<Option<Received>, Error> {
         let mut page = self.scan(&room.into(), PageQuery::new(PageStart::From(Start::Sequence(sequence)), 1)).await?;

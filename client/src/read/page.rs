@@ -9,7 +9,7 @@ use unibus_proto::v1::{self, page_request};
 
 use super::subscription::{delivery_to_item, malformed_error};
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode, Item, MessageRef, Platform, Position, Received, RoomKey, Start};
+use crate::{Client, Error, ErrorCode, Item, MessageRef, Position, Received, RoomKey, Start};
 
 /// Total size of message bodies in bytes after which a page ends, so that a large count cannot exhaust memory.
 const PAGE_BYTES_MAX: usize = 4 << 20;
@@ -252,7 +252,7 @@ impl StoredPage {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
     /// or have expired do not count.
     #[doc(hidden)]

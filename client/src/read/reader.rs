@@ -11,10 +11,8 @@ use unibus_proto::position::Sequence;
 use super::page::{PageQuery, StoredPage};
 use crate::bus::{Unibus, invalid_error, parse_subject};
 use crate::e2e::{Opened, SavedKeys, Sealer};
-use crate::transport::platform::Platform;
 use crate::{
-    Client, Error, Item, MessageRef, PageStart, Position, Received, RoomKey, RosterChange, Seen, Start, TokioPlatform,
-    in_same_trace,
+    Client, Error, Item, MessageRef, PageStart, Position, Received, RoomKey, RosterChange, Seen, Start, in_same_trace,
 };
 
 /// Consecutive messages of a room.
@@ -89,12 +87,12 @@ pub enum Entry {
 
 /// Reads and decrypts stored messages, and keeps the keys that it has loaded for later calls. Clones share the keys.
 #[derive(Clone)]
-pub struct Reader<P: Platform = TokioPlatform> {
-    client: Client<P>,
-    sealer: Arc<Sealer<P>>,
+pub struct Reader {
+    client: Client,
+    sealer: Arc<Sealer>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Fails with `OUT_OF_RANGE` if a restore or a rollback has lost the message at a position. The nodes make this
     /// check themselves when they store a [reply](crate::Message::replying_at).
     ///
@@ -199,12 +197,12 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn reader(&self) -> Reader<P> {
+    pub fn reader(&self) -> Reader {
         Reader { client: self.client.clone(), sealer: Arc::new(self.keys()) }
     }
 }
 
-impl<P: Platform> Reader<P> {
+impl Reader {
     /// Reads a page, as [`Unibus::read`] does.
     ///
     /// Cancel safe.
@@ -347,7 +345,7 @@ fn require_stored_room(page: StoredPage) -> Result<StoredPage, Error> {
 }
 
 /// Decrypts the messages among `items`, and records in the key store which ones were seen.
-async fn decrypt_all_items<P: Platform>(sealer: &Sealer<P>, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
+async fn decrypt_all_items(sealer: &Sealer, items: Vec<Item>) -> Result<Vec<Opened>, Error> {
     let messages: Vec<&Received> = items.iter().filter_map(as_message).collect();
     let mut all = Vec::with_capacity(messages.len());
     sealer.open_ahead(messages).await;

@@ -15,9 +15,9 @@ use unibus_proto::subject::SubjectFilter;
 
 use crate::bus::{Unibus, invalid_error, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
-use crate::{Error, Item, Platform, Position, Received, Start, SubscribeOptions, Subscription, TokioPlatform};
+use crate::{Error, Item, Position, Received, Start, SubscribeOptions, Subscription};
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
     /// Without a `from_...` call the subscription begins with the next message that is published.
     ///
@@ -32,7 +32,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn subscribe(&self, filter: &str) -> Subscribe<P> {
+    pub fn subscribe(&self, filter: &str) -> Subscribe {
         Subscribe {
             bus: self.clone(),
             filter: filter.into(),
@@ -83,8 +83,8 @@ impl<P: Platform> Unibus<P> {
 /// # }
 /// ```
 #[must_use = "it begins when it is awaited"]
-pub struct Subscribe<P: Platform = TokioPlatform> {
-    bus: Unibus<P>,
+pub struct Subscribe {
+    bus: Unibus,
     filter: String,
     start: Start,
     /// If set, the subscription begins with this many of each room's newest messages, and `start` is ignored.
@@ -94,7 +94,7 @@ pub struct Subscribe<P: Platform = TokioPlatform> {
     options: SubscribeOptions,
 }
 
-impl<P: Platform> Subscribe<P> {
+impl Subscribe {
     /// Begins with the oldest message that each room still has.
     ///
     /// See the example of [`Subscribe`].
@@ -179,7 +179,7 @@ impl<P: Platform> Subscribe<P> {
         Self { content_max: bytes, ..self }
     }
 
-    async fn open(self) -> Result<Messages<P>, Error> {
+    async fn open(self) -> Result<Messages, Error> {
         let filter: SubjectFilter =
             self.filter.parse().map_err(|why| invalid_error(&format!("filter {:?}", self.filter), why))?;
         if let Some(position) = self.after {
@@ -208,8 +208,8 @@ impl<P: Platform> Subscribe<P> {
     }
 }
 
-impl<P: Platform> IntoFuture for Subscribe<P> {
-    type Output = Result<Messages<P>, Error>;
+impl IntoFuture for Subscribe {
+    type Output = Result<Messages, Error>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -224,8 +224,8 @@ const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The result of a subscription's step that decrypts a batch of messages or saves which messages were seen. It also
 /// hands back the decryptor (`Opener`) that the step has borrowed.
-struct DecryptStepResult<P: Platform> {
-    opener: Opener<P>,
+struct DecryptStepResult {
+    opener: Opener,
     opened: Vec<(Item, Option<Refusal>)>,
     /// Items that are not decrypted yet, because of an error or the size of the batch. A later step takes them.
     undecrypted: Vec<Item>,
@@ -233,7 +233,7 @@ struct DecryptStepResult<P: Platform> {
 }
 
 /// A future that waits for the next item. It owns the subscription meanwhile, and returns it with the item.
-type ReceiveFuture<P> = BoxFuture<'static, (Box<Subscription<P>>, Option<Result<Item, Error>>)>;
+type ReceiveFuture = BoxFuture<'static, (Box<Subscription>, Option<Result<Item, Error>>)>;
 
 /// A message whose file is being loaded.
 struct LoadingFile {
@@ -252,21 +252,21 @@ enum NextAction {
 /// A running subscription. When its node dies it continues at another one, without a gap or a duplicate.
 ///
 /// It is also a [`Stream`] with the items of [`next`](Self::next).
-pub struct Messages<P: Platform = TokioPlatform> {
-    bus: Unibus<P>,
+pub struct Messages {
+    bus: Unibus,
     content_max: u64,
     /// The download of the file that is returned next. It is kept here in case the caller drops its future.
     loading: Option<LoadingFile>,
     /// The underlying subscription; `None` while the future in `waiting` owns it.
-    subscription: Option<Box<Subscription<P>>>,
+    subscription: Option<Box<Subscription>>,
     /// The pending wait for an item when this is polled as a [`Stream`]. It keeps its timers and its connection attempt
     /// from one poll to the next.
-    waiting: Option<ReceiveFuture<P>>,
+    waiting: Option<ReceiveFuture>,
     /// Decrypts the messages; `None` while the future in `step` owns it.
-    opener: Option<Opener<P>>,
+    opener: Option<Opener>,
     /// The running step, which decrypts items or saves which messages were seen. It must run to its end, so it is kept
     /// here in case the caller drops its future.
-    step: Option<BoxFuture<'static, DecryptStepResult<P>>>,
+    step: Option<BoxFuture<'static, DecryptStepResult>>,
     /// Received items that are not decrypted yet.
     received: Vec<Item>,
     opened: VecDeque<(Item, Option<Refusal>)>,
@@ -282,8 +282,8 @@ pub struct Messages<P: Platform = TokioPlatform> {
     last_position: Option<Position>,
 }
 
-impl<P: Platform> Messages<P> {
-    fn new(subscription: Subscription<P>, opener: Opener<P>, bus: Unibus<P>, content_max: u64) -> Self {
+impl Messages {
+    fn new(subscription: Subscription, opener: Opener, bus: Unibus, content_max: u64) -> Self {
         Self {
             bus,
             content_max,
@@ -629,9 +629,9 @@ impl<P: Platform> Messages<P> {
 }
 
 // No field is ever pinned in place.
-impl<P: Platform> Unpin for Messages<P> {}
+impl Unpin for Messages {}
 
-impl<P: Platform> Stream for Messages<P> {
+impl Stream for Messages {
     type Item = Result<Received, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {

@@ -24,7 +24,6 @@ use super::protocol::{
 };
 use super::serve::{ServiceSender, Settings};
 use crate::publish::ephemeral::DEFERRED_BATCH_BYTES_MAX;
-use crate::transport::platform::Platform;
 use crate::{Error, Message, Received};
 
 /// Maximum run time of a request handler that counts as quick. If a handler is slower, a requester does better to
@@ -108,8 +107,8 @@ struct QueuedDirectRequest {
 }
 
 /// Assigns incoming requests to the free handlers of a service.
-pub(super) struct Dispatcher<P: Platform> {
-    sender: Arc<ServiceSender<P>>,
+pub(super) struct Dispatcher {
+    sender: Arc<ServiceSender>,
     messages: BoxStream<'static, Result<ProtocolMessage, Error>>,
     handlers: FuturesUnordered<RemoteHandle<HandlerResult>>,
     sending: FuturesUnordered<BoxFuture<'static, Result<SentMessage, Error>>>,
@@ -148,10 +147,10 @@ pub(super) struct Dispatcher<P: Platform> {
     answered: u64,
 }
 
-impl<P: Platform> Dispatcher<P> {
-    pub fn new(listener: Listener<P>, sender: Arc<ServiceSender<P>>, settings: Settings) -> Self {
+impl Dispatcher {
+    pub fn new(listener: Listener, sender: Arc<ServiceSender>, settings: Settings) -> Self {
         // The stream keeps an unfinished call of the listener, which must not be cancelled.
-        let next = |mut listener: Listener<P>| async move { Some((listener.next().await, listener)) };
+        let next = |mut listener: Listener| async move { Some((listener.next().await, listener)) };
         let invitation_window = sender.bus.client.core.shared::<InvitationWindow>();
         let round = invitation_window.0.lock().round;
         Self {
@@ -453,15 +452,15 @@ impl<P: Platform> Dispatcher<P> {
 
 /// Owns a service's dispatcher. Dropping the guard cancels the handlers, and starts a background task that refuses the
 /// requests that are still sent directly to the service. Their requesters would otherwise wait until their timeout.
-pub(super) struct DispatcherGuard<P: Platform> {
-    dispatcher: Option<Box<Dispatcher<P>>>,
-    cleanup_sender: Option<oneshot::Sender<Box<Dispatcher<P>>>>,
+pub(super) struct DispatcherGuard {
+    dispatcher: Option<Box<Dispatcher>>,
+    cleanup_sender: Option<oneshot::Sender<Box<Dispatcher>>>,
 }
 
-impl<P: Platform> DispatcherGuard<P> {
-    pub fn new(dispatcher: Dispatcher<P>) -> Self {
+impl DispatcherGuard {
+    pub fn new(dispatcher: Dispatcher) -> Self {
         // The task starts now, because the guard may be dropped outside of a runtime.
-        let (cleanup_sender, abandoned) = oneshot::channel::<Box<Dispatcher<P>>>();
+        let (cleanup_sender, abandoned) = oneshot::channel::<Box<Dispatcher>>();
         dispatcher.sender.platform().spawn(Box::pin(async move {
             let Ok(mut dispatcher) = abandoned.await else { return };
             while let Some((id, _)) = dispatcher.next().await {
@@ -472,12 +471,12 @@ impl<P: Platform> DispatcherGuard<P> {
         Self { cleanup_sender: dispatcher.may_invite.then_some(cleanup_sender), dispatcher: Some(Box::new(dispatcher)) }
     }
 
-    pub fn dispatcher(&mut self) -> &mut Dispatcher<P> {
+    pub fn dispatcher(&mut self) -> &mut Dispatcher {
         self.dispatcher.as_deref_mut().expect("only the drop takes the dispatcher")
     }
 }
 
-impl<P: Platform> Drop for DispatcherGuard<P> {
+impl Drop for DispatcherGuard {
     fn drop(&mut self) {
         if let Some((mut dispatcher, cleanup_sender)) = self.dispatcher.take().zip(self.cleanup_sender.take()) {
             dispatcher.handlers.clear();

@@ -23,7 +23,7 @@ use super::protocol::{
 use crate::bus::{Unibus, parse_room_id, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::CallWatchdog;
-use crate::transport::platform::{Platform, random, timeout};
+use crate::transport::platform::{SharedPlatform, random, timeout};
 use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
 
 /// Time without a request after which a requester closes its publisher and subscription for a room. In a stored room,
@@ -35,24 +35,24 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of devices with unreadable requests that a listener remembers.
 const UNREADABLE_DEVICES_MAX: usize = 1_024;
 
-type OpeningChannel<P> = BoxFuture<'static, Result<Arc<RequestChannel<P>>, Error>>;
+type OpeningChannel = BoxFuture<'static, Result<Arc<RequestChannel>, Error>>;
 
 /// The request channels of a bus and its clones: for each room, the publisher and subscription that requests share.
 /// Only a channel's own task and its running requests keep the channel alive, so it ends with the runtime at the
 /// latest.
-pub(crate) struct RequestChannels<P: Platform> {
-    open: Mutex<BTreeMap<RoomId, Weak<RequestChannel<P>>>>,
+pub(crate) struct RequestChannels {
+    open: Mutex<BTreeMap<RoomId, Weak<RequestChannel>>>,
     /// The channels that are being opened. Each opens in a task of its own, so that it outlasts the requests that wait
     /// for it.
-    opening: Mutex<BTreeMap<Subject, WeakShared<OpeningChannel<P>>>>,
+    opening: Mutex<BTreeMap<Subject, WeakShared<OpeningChannel>>>,
 }
 
 /// The publisher and the subscription that all requests to one room share.
-struct RequestChannel<P: Platform> {
-    client: Client<P>,
+struct RequestChannel {
+    client: Client,
     id: RoomId,
     subject: Subject,
-    publisher: RoomPublisher<P>,
+    publisher: RoomPublisher,
     requester: RequesterId,
     invitations: Arc<Invitations>,
     state: Mutex<ChannelState>,
@@ -73,8 +73,8 @@ struct ChannelState {
 }
 
 /// One running request on a shared channel.
-struct RunningRequest<P: Platform> {
-    channel: Arc<RequestChannel<P>>,
+struct RunningRequest {
+    channel: Arc<RequestChannel>,
     /// The request's current id, and the receiver of the messages for that id.
     attempt: Option<(RequestId, mpsc::UnboundedReceiver<ProtocolMessage>)>,
     /// A message that has arrived before the acknowledgement of the question, and was not handed on yet.
@@ -82,10 +82,10 @@ struct RunningRequest<P: Platform> {
 }
 
 /// Receives and decrypts those messages of a room that belong to the request protocol.
-pub(super) struct Listener<P: Platform> {
+pub(super) struct Listener {
     room: RoomId,
-    subscription: Subscription<P>,
-    opener: Opener<P>,
+    subscription: Subscription,
+    opener: Opener,
     /// The callback that is told about requests that cannot be decrypted or verified.
     pub on_unreadable: Option<UnreadableObserver>,
     /// The repliers that have allowed this requester to send its next request directly. The listener clears them when
@@ -98,7 +98,7 @@ pub(super) struct Listener<P: Platform> {
 
 type UnreadableObserver = Box<dyn FnMut(&Received, Error) + Send>;
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `timeout`,
     /// or 10 s with `None`. Any number of requests may run at the same time. The first request to a room opens a publisher and a
     /// subscription, which goes on if that request times out. Later requests reuse both, until the room has had no
@@ -192,7 +192,7 @@ impl<P: Platform> Unibus<P> {
         subject: &Subject,
         ends: Duration,
         patience: Duration,
-    ) -> Result<Arc<RequestChannel<P>>, Error> {
+    ) -> Result<Arc<RequestChannel>, Error> {
         let core = &self.client.core;
         let retries = core.vitals.retries.get();
         let opened =
@@ -221,7 +221,7 @@ impl<P: Platform> Unibus<P> {
 
     /// Starts to open a channel to a room, unless an earlier request has done so. Returns the shared future of the
     /// result.
-    fn open_channel(&self, subject: &Subject) -> Shared<OpeningChannel<P>> {
+    fn open_channel(&self, subject: &Subject) -> Shared<OpeningChannel> {
         let request_channels = self.request_channels();
         let mut opening = request_channels.opening.lock();
         opening.retain(|_, lookup| lookup.upgrade().is_some_and(|lookup| lookup.peek().is_none()));
@@ -235,20 +235,20 @@ impl<P: Platform> Unibus<P> {
     }
 
     /// Returns the request channels of this bus and its clones.
-    pub(crate) fn request_channels(&self) -> Arc<RequestChannels<P>> {
+    pub(crate) fn request_channels(&self) -> Arc<RequestChannels> {
         self.feature_state.get()
     }
 }
 
-impl<P: Platform> Default for RequestChannels<P> {
+impl Default for RequestChannels {
     fn default() -> Self {
         Self { open: Mutex::default(), opening: Mutex::default() }
     }
 }
 
-impl<P: Platform> RequestChannels<P> {
+impl RequestChannels {
     /// Returns an open channel whose room had this subject when the channel was opened, and is accepted by `is_wanted`.
-    fn find(&self, subject: &Subject, is_wanted: impl Fn(&Room) -> bool) -> Option<Arc<RequestChannel<P>>> {
+    fn find(&self, subject: &Subject, is_wanted: impl Fn(&Room) -> bool) -> Option<Arc<RequestChannel>> {
         let open = self.open.lock();
         let mut request_channels = open.values().filter_map(Weak::upgrade);
         request_channels.find(|channel| {
@@ -256,7 +256,7 @@ impl<P: Platform> RequestChannels<P> {
         })
     }
 
-    fn insert(&self, channel: &Arc<RequestChannel<P>>) {
+    fn insert(&self, channel: &Arc<RequestChannel>) {
         let mut open = self.open.lock();
         open.retain(|_, channel| channel.strong_count() > 0);
         open.insert(channel.id, Arc::downgrade(channel));
@@ -276,8 +276,8 @@ impl<P: Platform> RequestChannels<P> {
     }
 }
 
-impl<P: Platform> RequestChannel<P> {
-    async fn open(bus: Unibus<P>, subject: Subject) -> Result<Arc<Self>, Error> {
+impl RequestChannel {
+    async fn open(bus: Unibus, subject: Subject) -> Result<Arc<Self>, Error> {
         let publisher = bus.publisher(subject.as_str()).await?;
         let id = parse_room_id(publisher.room())?;
         // The channel may exist already: a request whose check wants an earlier room of this subject has skipped it.
@@ -310,7 +310,7 @@ impl<P: Platform> RequestChannel<P> {
         if self.is_stored() { self.client.require_no_consumers(&self.subject).await } else { Ok(()) }
     }
 
-    async fn run(self: Arc<Self>, listener: Listener<P>) {
+    async fn run(self: Arc<Self>, listener: Listener) {
         let error = tokio::select! {
             biased;
             error = self.dispatch_replies(listener) => error,
@@ -323,7 +323,7 @@ impl<P: Platform> RequestChannel<P> {
     }
 
     /// Hands each message of a replier to its request, until the subscription fails.
-    async fn dispatch_replies(&self, mut listener: Listener<P>) -> Error {
+    async fn dispatch_replies(&self, mut listener: Listener) -> Error {
         loop {
             let (kind, id, message) = match listener.next().await {
                 Ok(heard) => heard,
@@ -356,7 +356,7 @@ impl<P: Platform> RequestChannel<P> {
     }
 }
 
-impl<P: Platform> Drop for RunningRequest<P> {
+impl Drop for RunningRequest {
     fn drop(&mut self) {
         let mut state = self.channel.state.lock();
         if let Some((id, _)) = &self.attempt {
@@ -366,10 +366,8 @@ impl<P: Platform> Drop for RunningRequest<P> {
     }
 }
 
-impl<P: Platform> RequestTransport for RunningRequest<P> {
-    type Platform = P;
-
-    fn platform(&self) -> &P {
+impl RequestTransport for RunningRequest {
+    fn platform(&self) -> &SharedPlatform {
         &self.channel.client.core.platform
     }
 
@@ -434,9 +432,9 @@ impl<P: Platform> RequestTransport for RunningRequest<P> {
     }
 }
 
-impl<P: Platform> Listener<P> {
+impl Listener {
     /// Subscribes to the room from now on.
-    pub async fn open(bus: &Unibus<P>, subject: &Subject, room: RoomId, selector: Selector) -> Result<Self, Error> {
+    pub async fn open(bus: &Unibus, subject: &Subject, room: RoomId, selector: Selector) -> Result<Self, Error> {
         let opener = Opener::new(bus.keys());
         let filter = single_room_filter(subject);
         let subscription = bus.client.subscribe_as(&filter, selector).await?;

@@ -43,7 +43,7 @@ use unibus_proto::subject::Subject;
 use super::forgotten::ForgottenRequests;
 use crate::Reason;
 use crate::headers::FAILED;
-use crate::transport::platform::{Platform, timeout};
+use crate::transport::platform::{SharedPlatform, timeout};
 use crate::{Ack, Client, Error, ErrorCode, Message, Received};
 
 /// The first and the longest pause before a requester asks again for a free replier. Each pause is twice the previous
@@ -257,9 +257,7 @@ impl Invitations {
 /// The means by which a requester sends and receives the messages of one request. The publisher and subscription behind
 /// it may belong to that requester alone, or be shared with other requests.
 pub(crate) trait RequestTransport {
-    type Platform: Platform;
-
-    fn platform(&self) -> &Self::Platform;
+    fn platform(&self) -> &SharedPlatform;
     fn invitations(&self) -> &Invitations;
     /// Returns a new request id, and listens for it in place of the previous one.
     fn begin_attempt(&mut self) -> RequestId;
@@ -438,7 +436,7 @@ async fn send_question(
     Ok(Some(Reply { failed, message }))
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Fails if a stored room has consumers, because their workers would get requests as jobs.
     pub(crate) async fn require_no_consumers(&self, room: &Subject) -> Result<(), Error> {
         let (mine, others) = self.count_consumers(room).await?;

@@ -19,9 +19,9 @@ use super::line::Listener;
 use super::protocol::{failure_reply, ignore_transient};
 use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
 use crate::headers::FAILED;
-use crate::transport::platform::{Platform, timeout};
+use crate::transport::platform::{SharedPlatform, timeout};
 use crate::transport::trace;
-use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError, TokioPlatform};
+use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError};
 
 /// Default time limit of a handler. It is far longer than requesters wait, yet a hung handler frees its place.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -37,9 +37,9 @@ const HANDLER_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// # }
 /// ```
 #[must_use = "it answers requests only while it runs"]
-pub struct Service<P: Platform = TokioPlatform> {
-    listener: Listener<P>,
-    sender: Arc<ServiceSender<P>>,
+pub struct Service {
+    listener: Listener,
+    sender: Arc<ServiceSender>,
     settings: Settings,
     handler_timeout: Duration,
 }
@@ -52,24 +52,24 @@ pub(super) struct Settings {
 }
 
 /// A request that a handler works on.
-pub struct Request<P: Platform = TokioPlatform> {
+pub struct Request {
     /// The question, with its sender.
     pub message: Received,
     id: RequestId,
-    sender: Arc<ServiceSender<P>>,
+    sender: Arc<ServiceSender>,
 }
 
 /// Publishes the messages of a service.
-pub(super) struct ServiceSender<P: Platform> {
-    pub bus: Unibus<P>,
+pub(super) struct ServiceSender {
+    pub bus: Unibus,
     subject: Subject,
     room: RoomId,
     pub is_stored: bool,
     /// The current publisher; `None` after a failure, until the next message opens another one.
-    publisher: Mutex<Option<Arc<RoomPublisher<P>>>>,
+    publisher: Mutex<Option<Arc<RoomPublisher>>>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Subscribes to the requests of a room. Any number of services share the work, and each request goes to one of
     /// them. Call [`Service::run`] to answer.
     ///
@@ -82,7 +82,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn serve(&self, room: &str) -> Result<Service<P>, Error> {
+    pub async fn serve(&self, room: &str) -> Result<Service, Error> {
         let publisher = self.publisher(room).await?;
         let subject = parse_subject(room)?;
         let room = parse_room_id(publisher.room())?;
@@ -97,7 +97,7 @@ impl<P: Platform> Unibus<P> {
     }
 }
 
-impl<P: Platform> Service<P> {
+impl Service {
     /// Sets the maximum number of handlers that run at the same time. The default and the minimum are 1.
     ///
     /// See the example of [`Service`].
@@ -172,7 +172,7 @@ impl<P: Platform> Service<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<F, A, E>(self, handler: impl FnMut(Request<P>) -> F) -> Result<u64, Error>
+    pub async fn run<F, A, E>(self, handler: impl FnMut(Request) -> F) -> Result<u64, Error>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
         A: Into<Message>,
@@ -197,7 +197,7 @@ impl<P: Platform> Service<P> {
     pub async fn run_until<F, A, E>(
         self,
         stop: impl Future<Output = ()>,
-        mut handler: impl FnMut(Request<P>) -> F,
+        mut handler: impl FnMut(Request) -> F,
     ) -> Result<u64, Error>
     where
         F: Future<Output = Result<A, E>> + Send + 'static,
@@ -248,7 +248,7 @@ fn reason_for_requester<E: Display + 'static>(error: &E) -> String {
     type_name::<E>().into()
 }
 
-impl<P: Platform> Request<P> {
+impl Request {
     /// Shows the requester a part of the answer while the handler still works. `offset` is the number of bytes before
     /// the part. Parts may be lost, so the handler must still return the whole answer.
     ///
@@ -265,8 +265,8 @@ impl<P: Platform> Request<P> {
     }
 }
 
-impl<P: Platform> ServiceSender<P> {
-    pub fn platform(&self) -> &P {
+impl ServiceSender {
+    pub fn platform(&self) -> &SharedPlatform {
         &self.bus.client.core.platform
     }
 
@@ -278,7 +278,7 @@ impl<P: Platform> ServiceSender<P> {
     }
 
     /// Returns the current publisher, and opens another one if the last one has failed.
-    async fn publisher(&self) -> Result<Arc<RoomPublisher<P>>, Error> {
+    async fn publisher(&self) -> Result<Arc<RoomPublisher>, Error> {
         if let Some(publisher) = self.publisher.lock().clone() {
             return Ok(publisher);
         }

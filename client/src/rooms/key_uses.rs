@@ -15,7 +15,7 @@ use unibus_proto::v1::{
 use crate::admin::ending::certified_key;
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::SignedChange;
-use crate::{EndPlan, Ending, Error, ErrorCode, Handover, Platform};
+use crate::{EndPlan, Ending, Error, ErrorCode, Handover};
 
 /// Something that a key holds or has signed.
 #[derive(Clone, Debug, PartialEq)]
@@ -85,7 +85,7 @@ impl Holder<'_> {
     }
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Lists what the present and earlier keys of a user hold and have signed. Rooms come from their verified rosters, so
     /// only the caller's own rooms are covered. Certificates and invitations need the cluster's admin role, and a key
     /// backup is visible only to its user.

@@ -13,7 +13,7 @@ use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
 
 use crate::bus::{Unibus, invalid_error, parse_room_id, parse_subject};
 use crate::e2e::GivenHistory;
-use crate::{CreatedRoom, Error, ErrorCode, Platform, RoomSettings};
+use crate::{CreatedRoom, Error, ErrorCode, RoomSettings};
 
 /// The result of adding a member to a room.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct AddedMember {
     pub history: Result<Option<GivenHistory>, Error>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
     /// `ALREADY_EXISTS` if the subject is taken.
     ///

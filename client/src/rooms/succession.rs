@@ -8,9 +8,9 @@ use unibus_proto::v1::{Dependency, RoomRole, StateKind, UserStatus};
 use crate::bus::{Unibus, invalid_error, parse_subject};
 use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::state::Entry;
-use crate::{Error, ErrorCode, Handover, Platform};
+use crate::{Error, ErrorCode, Handover};
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Makes `to` the successor of `from` in these rooms, of which the caller must be an admin. `from` stays a member.
     ///
     /// The successor gets the role and the consumers of `from`, and can read all messages from the time in which `from`

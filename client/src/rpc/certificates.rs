@@ -17,7 +17,6 @@ use super::spare_admin::is_agent_answer_room;
 use crate::Reason;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 unary!(read room_creation_get, TrustServiceClient, get_room_creation, v1::GetRoomCreationRequest, v1::GetRoomCreationResponse);
@@ -74,7 +73,7 @@ impl RoomCreation {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the root of trust in this client's credentials. A client without a root neither checks nor signs
     /// certificates.
     #[doc(hidden)]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use unibus_proto::files::Identity;
@@ -13,14 +14,14 @@ use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use super::signing::{Pins, RosterChain};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, TokioPlatform, random};
+use crate::transport::platform::{Platform, SharedPlatform, random};
 use crate::{ClientConfig, ClientEvent, Error};
 
 /// A signed-in client of a cluster. Cheap to clone; all clones share connections and token.
 ///
 /// A failed call is repeated at other nodes with the same ids, until [`ClientConfig::patience`] ends.
-pub struct Client<P: Platform = TokioPlatform> {
-    pub(crate) core: Arc<Core<P>>,
+pub struct Client {
+    pub(crate) core: Arc<Core>,
     /// The user whose consumers this handle's calls refer to. `None` means the signed-in user.
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
     /// If true, advancing a consumer's position through this client leaves the skipped messages in the room, even if
@@ -34,7 +35,7 @@ pub struct Client<P: Platform = TokioPlatform> {
     pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
 }
 
-impl<P: Platform> Clone for Client<P> {
+impl Clone for Client {
     fn clone(&self) -> Self {
         Self {
             core: self.core.clone(),
@@ -46,7 +47,7 @@ impl<P: Platform> Clone for Client<P> {
     }
 }
 
-impl<P: Platform> std::fmt::Debug for Client<P> {
+impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client")
             .field("identity", &self.core.identity)
@@ -57,18 +58,31 @@ impl<P: Platform> std::fmt::Debug for Client<P> {
 
 unary!(read who, AuthServiceClient, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Signs in at one of the nodes and learns the addresses of the others.
-    pub async fn connect(platform: P, config: ClientConfig, identity: Identity) -> Result<Self, Error> {
-        let client = Self::unconnected(platform, config, identity);
-        client.core.refresh_topology().await?;
-        Ok(client)
+    pub fn connect(
+        platform: impl Platform,
+        config: ClientConfig,
+        identity: Identity,
+    ) -> BoxFuture<'static, Result<Self, Error>> {
+        Self::unconnected(platform, config, identity).into_connected()
+    }
+
+    fn into_connected(self) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async move {
+            self.core.refresh_topology().await?;
+            Ok(self)
+        })
     }
 
     /// Creates a client that signs in only with its first call, so that [`Client::events`] can be watched from the
     /// start.
     #[doc(hidden)]
-    pub fn unconnected(platform: P, config: ClientConfig, identity: Identity) -> Self {
+    pub fn unconnected(platform: impl Platform, config: ClientConfig, identity: Identity) -> Self {
+        Self::on(Arc::new(platform), config, identity)
+    }
+
+    pub(crate) fn on(platform: SharedPlatform, config: ClientConfig, identity: Identity) -> Self {
         Self {
             core: Core::new(platform, config, identity),
             consumers_of: None,
@@ -84,7 +98,7 @@ impl<P: Platform> Client<P> {
     pub fn as_user(&self, identity: Identity) -> Self {
         let root = identity.root().or(self.root());
         let identity = identity.with_root(root).with_ended_keys(&self.known_ends());
-        Self::unconnected(self.core.platform.clone(), self.core.config.clone(), identity)
+        Self::on(self.core.platform.clone(), self.core.config.clone(), identity)
     }
 
     /// The identity that the client signs in with.

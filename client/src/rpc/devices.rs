@@ -12,7 +12,6 @@ use unibus_proto::warning::WarningCode;
 use super::signing::node_lie_error;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 /// The maximum number of attempts to change the caller's device list. An attempt is repeated if another change of the
@@ -28,7 +27,7 @@ unary!(
 );
 unary!(read devices_get, DeviceServiceClient, get_device_list, v1::GetDeviceListRequest, v1::GetDeviceListResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns a user's public key, newest device list, and the signed key bundles of the user's active devices.
     /// Nothing is verified.
     pub async fn device_list(&self, user: &Handle) -> Result<v1::GetDeviceListResponse, Error> {

@@ -8,12 +8,11 @@ use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read key_ends_page, TrustServiceClient, list_key_ends, v1::ListKeyEndsRequest, v1::ListKeyEndsResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the newest end of a key that this client knows.
     pub(crate) fn end_of(&self, id: KeyId) -> Option<End> {
         self.core.ends.lock().keys().get(id)

@@ -5,7 +5,6 @@ use unibus_proto::v1::keyring_service_client::KeyringServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
 unary!(read audience_get, KeyringServiceClient, get_audience, v1::GetAudienceRequest, v1::GetAudienceResponse);
@@ -14,7 +13,7 @@ unary!(read keyring_get, KeyringServiceClient, get_keyring, v1::GetKeyringReques
 unary!(read keyrings_list, KeyringServiceClient, list_keyrings, v1::ListKeyringsRequest, v1::ListKeyringsResponse);
 unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddWrapsResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Fetches a room's roster, and one page of its members with their devices. Nothing is verified.
     #[doc(hidden)]
     pub async fn audience(&self, request: v1::GetAudienceRequest) -> Result<v1::GetAudienceResponse, Error> {

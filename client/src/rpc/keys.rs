@@ -5,7 +5,6 @@ use unibus_proto::v1::key_service_client::KeyServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, RoomKey};
 
 unary!(keys_publish, KeyServiceClient, publish_keys, v1::PublishKeysRequest, v1::PublishKeysResponse);
@@ -18,7 +17,7 @@ unary!(backup_begin, KeyServiceClient, begin_backup, v1::BeginBackupRequest, v1:
 unary!(backup_put, KeyServiceClient, put_backup, v1::PutBackupRequest, v1::PutBackupResponse);
 unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v1::ReadBackupResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Uploads one-time keys of this device, and returns the state of the device's pool of keys on the nodes.
     #[doc(hidden)]
     pub async fn publish_keys(&self, request: v1::PublishKeysRequest) -> Result<v1::PublishKeysResponse, Error> {

@@ -4,9 +4,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 
-use crate::{Client, Error, ErrorCode, Message, MessageRef, Platform, Position, RoomKey};
+use crate::{Client, Error, ErrorCode, Message, MessageRef, Position, RoomKey};
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Converts a message reference into a sequence, for calls that take a sequence. A position is checked first: it
     /// fails with `ROOM_CLOSED` if it belongs to another room, and with `OUT_OF_RANGE` if a restore or a rollback
     /// has lost its message. A bare sequence is returned unchecked.

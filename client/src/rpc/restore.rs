@@ -10,7 +10,6 @@ use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Position, RoomKey};
 
 unary!(read find_cut, RestoreServiceClient, find_cut, v1::FindCutRequest, v1::FindCutResponse);
@@ -24,7 +23,7 @@ unary!(
 unary!(read restores_list, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
 unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None`
     /// if the cluster was not restored since.
     ///

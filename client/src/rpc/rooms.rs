@@ -13,7 +13,7 @@ use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_r
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{Client, Error, ErrorCode, Received};
 
 /// The maximum number of times that a roster change is signed again because a concurrent change came first. More
@@ -180,7 +180,7 @@ unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, 
 unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
 unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Creates a room with the caller as its first admin.
     #[doc(hidden)]
     pub async fn create_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<CreatedRoom, Error> {

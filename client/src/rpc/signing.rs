@@ -21,7 +21,6 @@ use super::succession::Memberships;
 use crate::Reason;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
@@ -121,7 +120,7 @@ pub(crate) trait Pins: Send + Sync {
     fn record_device_end(&self, device: DeviceId) -> BoxFuture<'_, Result<(), Error>>;
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Fetches a room's membership events, checks that their hash chain ends at the newest event that a node has named
     /// in `room`, and returns the resulting state. If `subject` is given, the room must have been created with that
     /// subject.

@@ -8,7 +8,6 @@ use unibus_proto::v1::{AppendRosterResponse, Room, RoomRole, RosterEvent, Roster
 use super::certificates::root_bytes;
 use super::rooms::{RoomKey, RoomSettings};
 use super::signing::RosterChain;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 /// Returns whether `subject` names the room for an agent's answers to one user (`agent.NAME.to.USER`). Such a room
@@ -42,7 +41,7 @@ impl RosterChain {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the verified handle of the spare admin: the user of the root of trust, who is a second admin of new
     /// rooms. Returns `None` if this client has no root, or the root was created without that role.
     #[doc(hidden)]

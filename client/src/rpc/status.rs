@@ -9,7 +9,7 @@ use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
-use crate::{Client, Error, Platform};
+use crate::{Client, Error};
 
 unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, v1::GetStatusResponse);
 unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
@@ -17,7 +17,7 @@ unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::
 /// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the state of the nodes and Raft groups as `node` (name or address) sees it. Without `node`, any node
     /// answers. If that node is cut off from other running nodes, the answer comes from a node that reaches more of
     /// them.

@@ -12,7 +12,7 @@ use unibus_proto::v1::{self, RoomRole, RosterEvent, RosterOp};
 use super::signing::RosterChain;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, Platform, RoomKey};
+use crate::{Client, Error, RoomKey};
 
 unary!(read dependencies_page, SuccessionServiceClient, list_dependencies, v1::ListDependenciesRequest, v1::ListDependenciesResponse);
 unary!(
@@ -115,7 +115,7 @@ fn membership_event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> 
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns the rooms in which a user is a member, or has schedules or consumers, as the nodes report them. A
     /// cluster admin sees all such rooms, and other callers see those that they may read.
     #[doc(hidden)]

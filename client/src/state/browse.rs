@@ -9,8 +9,8 @@ use unibus_proto::v1::{GetStateRequest, ListStateRequest, StateEntry, StateKind}
 
 use super::watch::require_kind_and_prefix;
 use super::{Change, Entry, RoomState, StateError};
+use crate::Error;
 use crate::e2e::ValueRank;
-use crate::{Error, Platform};
 
 /// Divisors that shorten the period for which a key's past changes are requested, from the longest time that a room
 /// keeps changes down to one second. They are tried in turn, because nodes do not report how far back a room's changes
@@ -41,7 +41,7 @@ pub struct History {
     pub since_ms: Option<u64>,
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Returns up to `count` entries whose names begin with `prefix` and follow `after`. Each page is linearizable, but
     /// unlike [`list_of`](Self::list_of), several pages do not show one moment.
     #[doc(hidden)]

@@ -10,7 +10,7 @@ use unibus_proto::v1::state_service_client::StateServiceClient;
 use crate::transport::core::{CallFuture, Core, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
-use crate::{Client, Error, Platform};
+use crate::{Client, Error};
 
 /// Maximum time for which a write is retried. It is well within the time for which nodes remember the write's answer.
 const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
@@ -26,7 +26,7 @@ unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::Find
 #[derive(Default)]
 struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns whether a room has any entries of `kind`. The node's answer is not verified. Unlike opening the room's
     /// state, this needs no key store and enables no feature of the cluster.
     #[doc(hidden)]
@@ -47,7 +47,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> Core<P> {
+impl Core {
     /// Sends a write of a key, lock or schedule. The write carries a writer id that no other write is using, by which
     /// the nodes apply it at most once despite retries. The id of a cancelled write is not used again.
     pub(crate) async fn write_state(

@@ -17,11 +17,11 @@ use unibus_proto::warning::WarningCode;
 use super::watch::WATCH_WAIT;
 use super::write::unexpected_outcome_error;
 use super::{RoomState, StateError, Write};
+use crate::Error;
 use crate::bus::closing::{Closing, Participant};
 use crate::bus::invalid_error;
 use crate::transport::platform::timeout;
 use crate::transport::retries;
-use crate::{Error, Platform, TokioPlatform};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// A holder considers its lock lost this long before it can expire, because the cluster's clock can jump that far when
@@ -34,16 +34,16 @@ const CLOCK_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// A request for a lock, which is sent when it is awaited. If the future is dropped, a lock that is granted meanwhile
 /// is released in the background.
 #[must_use = "a lock is not acquired unless this is awaited"]
-pub struct Acquire<P: Platform = TokioPlatform> {
-    state: RoomState<P>,
+pub struct Acquire {
+    state: RoomState,
     name: String,
     ttl: Duration,
     value: Bytes,
     wait: Option<Duration>,
 }
 
-impl<P: Platform> Acquire<P> {
-    pub(super) fn new(state: RoomState<P>, name: &str) -> Self {
+impl Acquire {
+    pub(super) fn new(state: RoomState, name: &str) -> Self {
         Self { state, name: name.into(), ttl: TTL_DEFAULT, value: Bytes::new(), wait: None }
     }
 
@@ -69,7 +69,7 @@ impl<P: Platform> Acquire<P> {
 
     /// Waits for the lock, or returns `None` once `stop` resolves. Unlike a cancellation, this awaits the answer to a
     /// request that is in flight, so a program that is about to end can release a lock that it was just granted.
-    pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock<P>>, StateError> {
+    pub async fn until(self, stop: impl Future<Output = ()>) -> Result<Option<Lock>, StateError> {
         let participant = self.state.core().shared::<Closing>().locks.join();
         tokio::select! {
             biased;
@@ -85,7 +85,7 @@ impl<P: Platform> Acquire<P> {
         &self,
         stop: impl Future<Output = ()>,
         participant: &Participant,
-    ) -> Result<Option<Lock<P>>, StateError> {
+    ) -> Result<Option<Lock>, StateError> {
         let platform = &self.state.core().platform;
         let ends = self.wait.and_then(|wait| platform.now().checked_add(wait)).unwrap_or(Duration::MAX);
         let retries_end = retries::deadline_for_wait(platform, self.wait.unwrap_or_default());
@@ -155,7 +155,7 @@ impl<P: Platform> Acquire<P> {
         &self,
         retries_end: Duration,
         participant: Participant,
-    ) -> Result<Result<Lock<P>, WriteStateResponse>, StateError> {
+    ) -> Result<Result<Lock, WriteStateResponse>, StateError> {
         let state = self.state.clone();
         let name = self.name.clone();
         let ttl = self.ttl;
@@ -194,8 +194,8 @@ impl<P: Platform> Acquire<P> {
     }
 }
 
-impl<P: Platform> IntoFuture for Acquire<P> {
-    type Output = Result<Lock<P>, StateError>;
+impl IntoFuture for Acquire {
+    type Output = Result<Lock, StateError>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -208,21 +208,21 @@ impl<P: Platform> IntoFuture for Acquire<P> {
 ///
 /// A holder that is paused can outlive its lock without noticing. Only a write that checks the [fence](Self::fence) is
 /// safe against that.
-pub struct Lock<P: Platform = TokioPlatform> {
-    renewer: Arc<LockRenewer<P>>,
+pub struct Lock {
+    renewer: Arc<LockRenewer>,
     /// Tells the renewing task to end. Dropping it without sending makes the task also release the lock.
     stop: oneshot::Sender<()>,
 }
 
-struct LockRenewer<P: Platform> {
-    state: RoomState<P>,
+struct LockRenewer {
+    state: RoomState,
     fence: Fence,
     ttl: Duration,
     /// The time until which the lock is certainly held; zero once it is lost.
     held_until: Mutex<Duration>,
 }
 
-impl<P: Platform> LockRenewer<P> {
+impl LockRenewer {
     fn now(&self) -> Duration {
         self.state.core().platform.now_with_suspensions()
     }
@@ -263,10 +263,10 @@ impl<P: Platform> LockRenewer<P> {
     }
 }
 
-impl<P: Platform> Lock<P> {
+impl Lock {
     /// Starts the task that renews a granted lock. `sent` is the time at which the request for the lock was sent.
     async fn start_renewing(
-        renewer: LockRenewer<P>,
+        renewer: LockRenewer,
         mut sent: Duration,
         participant: Participant,
     ) -> Result<Self, StateError> {
@@ -355,7 +355,7 @@ impl<P: Platform> Lock<P> {
     }
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Makes a [detached](Lock::detach) lock last for its time to live, counted from the start of this call. The error
     /// is [`StateError::LockLost`] unless this user holds the lock with that token.
     #[doc(hidden)]

@@ -57,35 +57,35 @@ use crate::bus::{self, Unibus};
 use crate::e2e::{HighestBases, Refusal, Sealer, SharedState, StateSealer, ValueRank};
 use crate::transport::core::Core;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode, Platform, TokioPlatform};
+use crate::{Client, Error, ErrorCode};
 
 /// The keys, locks and schedules of one room. The handle stays bound to that room, even if another room later gets its
 /// subject. Clones share all state.
 ///
 /// Reads are cancel safe. A cancelled write may have been applied.
-pub struct RoomState<P: Platform = TokioPlatform> {
-    inner: Arc<SharedRoomState<P>>,
+pub struct RoomState {
+    inner: Arc<SharedRoomState>,
 }
 
-impl<P: Platform> Clone for RoomState<P> {
+impl Clone for RoomState {
     fn clone(&self) -> Self {
         Self { inner: self.inner.clone() }
     }
 }
 
-struct SharedRoomState<P: Platform> {
-    client: Client<P>,
+struct SharedRoomState {
+    client: Client,
     subject: Subject,
     room: RoomId,
     shard: GroupId,
     /// Encrypts, signs and verifies the entries; `None` in a room that is neither encrypted nor signed.
-    seals: Option<StateSealer<P>>,
+    seals: Option<StateSealer>,
     bases: HighestBases,
     /// The highest position in the room's sequence of state changes that a node has reported.
     position: AtomicU64,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Opens the keys, locks and schedules of a room. Keep the result for further calls.
     ///
     /// Cancel safe.
@@ -97,16 +97,16 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn state(&self, room: &str) -> Result<RoomState<P>, Error> {
+    pub async fn state(&self, room: &str) -> Result<RoomState, Error> {
         RoomState::open(self.keys(), &bus::parse_subject(room)?).await
     }
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Looks up and verifies a room. In an encrypted room, it also gives the state's encryption keys to members who
     /// lack them. Programs call [`Unibus::state`](crate::Unibus::state) instead.
     #[doc(hidden)]
-    pub async fn open(sealer: Sealer<P>, subject: &Subject) -> Result<Self, Error> {
+    pub async fn open(sealer: Sealer, subject: &Subject) -> Result<Self, Error> {
         let client = sealer.client().clone();
         let found = client.room(subject).await?;
         if !found.policy.is_some_and(|policy| policy.persist) {
@@ -205,43 +205,43 @@ impl<P: Platform> RoomState<P> {
     }
 
     /// Follows the keys that begin with a prefix: first a snapshot, then each change. Nothing is sent yet.
-    pub fn watch(&self, prefix: &str) -> Watch<P> {
+    pub fn watch(&self, prefix: &str) -> Watch {
         self.watch_of(StateKind::Key, prefix)
     }
 
     /// Like [`watch`](Self::watch), for keys, locks or schedules. Watching a lock follows the leader of an election.
-    pub fn watch_of(&self, kind: StateKind, prefix: &str) -> Watch<P> {
+    pub fn watch_of(&self, kind: StateKind, prefix: &str) -> Watch {
         Watch::new(self.clone(), kind, prefix)
     }
 
     /// Sets the value of a key.
-    pub fn put(&self, key: &str, value: impl Into<Bytes>) -> Write<P> {
+    pub fn put(&self, key: &str, value: impl Into<Bytes>) -> Write {
         Write::new(self.clone(), StateKind::Key, key, Some(value.into()))
     }
 
     /// Deletes a key. The revision in the result is 0 if the key was absent.
-    pub fn delete(&self, key: &str) -> Write<P> {
+    pub fn delete(&self, key: &str) -> Write {
         Write::new(self.clone(), StateKind::Key, key, None)
     }
 
     /// Acquires a lock, by default waiting for as long as somebody else holds it.
-    pub fn lock(&self, name: &str) -> Acquire<P> {
+    pub fn lock(&self, name: &str) -> Acquire {
         Acquire::new(self.clone(), name)
     }
 
     /// Takes a lock away from its holder, who finds out at the next renewal. The caller must manage the room.
-    pub fn break_lock(&self, name: &str) -> Write<P> {
+    pub fn break_lock(&self, name: &str) -> Write {
         Write::new(self.clone(), StateKind::Lock, name, None)
     }
 
     /// Schedules a message that the cluster publishes later, once or repeatedly. It replaces a schedule of the same
     /// name.
-    pub fn schedule(&self, name: &str, when: When, body: impl Into<Bytes>) -> Write<P> {
+    pub fn schedule(&self, name: &str, when: When, body: impl Into<Bytes>) -> Write {
         Write::new(self.clone(), StateKind::Schedule, name, Some(body.into())).with_times(when)
     }
 
     /// Removes a schedule. The revision in the result is 0 if there was none.
-    pub fn unschedule(&self, name: &str) -> Write<P> {
+    pub fn unschedule(&self, name: &str) -> Write {
         Write::new(self.clone(), StateKind::Schedule, name, None)
     }
 
@@ -263,7 +263,7 @@ impl<P: Platform> RoomState<P> {
         }
     }
 
-    fn core(&self) -> &Core<P> {
+    fn core(&self) -> &Core {
         &self.inner.client.core
     }
 

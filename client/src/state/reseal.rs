@@ -6,7 +6,7 @@ use bytes::Bytes;
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
-use crate::{MessageId, Platform};
+use crate::MessageId;
 
 /// The result of [`RoomState::reseal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,7 +23,7 @@ pub struct Resealed {
     pub unreadable: Vec<Unreadable>,
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Re-encrypts, for the current members only, every key and each of this user's schedules that was encrypted for a
     /// different set of readers. Values and times do not change.
     pub async fn reseal(&self) -> Result<Resealed, StateError> {
@@ -86,14 +86,14 @@ impl<P: Platform> RoomState<P> {
     }
 
     /// Prepares the put that replaces a key of this room by an equal one.
-    fn prepare_key_rewrite(&self, key: &Entry, value: Bytes) -> Write<P> {
+    fn prepare_key_rewrite(&self, key: &Entry, value: Bytes) -> Write {
         match key.ttl() {
             Some(ttl) => self.put(&key.name, value).keep_verified_expiry(ttl),
             None => self.prepare_key_copy(key, value),
         }
     }
 
-    fn prepare_key_copy(&self, key: &Entry, value: Bytes) -> Write<P> {
+    fn prepare_key_copy(&self, key: &Entry, value: Bytes) -> Write {
         // Only the nodes state the expiry, so it counts only within the signed time to live.
         let left =
             key.due_ms.map(|due_ms| Duration::from_millis(due_ms.saturating_sub(self.core().cluster_ms()).max(1)));

@@ -4,13 +4,13 @@ use unibus_proto::v1::StateKind;
 use unibus_proto::v1::timetable::Times;
 
 use super::{Entry, RoomState, StateError, When, Write, Written};
-use crate::{Error, ErrorCode, Handover, Platform};
+use crate::{Error, ErrorCode, Handover};
 
 /// Maximum difference in milliseconds between the time at which a schedule is signed and the time from which it may
 /// fire. Readers tolerate the same clock skew when they verify the schedule's messages.
 pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Resumes a schedule or a delayed message by putting it again, with this user as its author and signed by this
     /// device. Returns `None` if it does not exist.
     ///
@@ -49,7 +49,7 @@ impl<P: Platform> RoomState<P> {
 
     /// Prepares a write that copies the name, content and due time of `schedule`, which may belong to another room.
     /// Fails unless this device could read and verify that schedule.
-    pub(super) fn prepare_schedule_copy(&self, schedule: &Entry) -> Result<Write<P>, StateError> {
+    pub(super) fn prepare_schedule_copy(&self, schedule: &Entry) -> Result<Write, StateError> {
         let body = schedule.value()?.clone();
         Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).with_stored_headers(schedule.headers()))
     }

@@ -6,10 +6,10 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomMember, StateEntry};
 
 use super::Entry;
+use crate::Error;
 use crate::e2e::{SavedKeys, Sealer};
-use crate::{Error, Platform};
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Verifies an encrypted room in a backup. Returns its members at that time, and its decrypted keys and schedules.
     #[doc(hidden)]
     pub async fn open_saved(

@@ -10,7 +10,7 @@ use unibus_proto::warning::WarningCode;
 
 use super::{Entry, RoomState, StateError};
 use crate::e2e::{Refusal, ValueRank};
-use crate::{Error, ErrorCode, Platform, TokioPlatform};
+use crate::{Error, ErrorCode};
 
 /// Time for which one call of a watch waits for changes. It is shorter than the time after which the client gives up on
 /// a silent node.
@@ -74,8 +74,8 @@ impl Change {
 
 /// A stream of the changes to keys, locks or schedules. It survives node failures, and sends a new snapshot if it has
 /// missed changes.
-pub struct Watch<P: Platform = TokioPlatform> {
-    state: RoomState<P>,
+pub struct Watch {
+    state: RoomState,
     kind: StateKind,
     prefix: String,
     /// The position in the room's sequence of state changes up to which the watch has fetched; `None` if the watch must
@@ -95,8 +95,8 @@ pub struct Watch<P: Platform = TokioPlatform> {
     has_begun: bool,
 }
 
-impl<P: Platform> Watch<P> {
-    pub(super) fn new(state: RoomState<P>, kind: StateKind, prefix: &str) -> Self {
+impl Watch {
+    pub(super) fn new(state: RoomState, kind: StateKind, prefix: &str) -> Self {
         let prefix = prefix.into();
         Self {
             generation: state.inner.bases.generation(),
@@ -271,7 +271,7 @@ impl<P: Platform> Watch<P> {
     }
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Fetches the changes after the position `after` with one call, which waits up to `wait` if there are none.
     pub(super) async fn fetch_changes(
         &self,

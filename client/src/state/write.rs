@@ -19,13 +19,13 @@ use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
 use crate::publish::verdict::{reused_id_error, verdict_on_new_id};
-use crate::{Comparison, Error, ErrorCode, Message, MessageId, Platform, TokioPlatform};
+use crate::{Comparison, Error, ErrorCode, Message, MessageId};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
 /// is applied at most once.
 #[must_use = "a write does nothing unless it is awaited"]
-pub struct Write<P: Platform = TokioPlatform> {
-    state: RoomState<P>,
+pub struct Write {
+    state: RoomState,
     request: WriteStateRequest,
     terms: StateTerms,
     /// The headers that the caller has set for a schedule's messages. They move into `terms`, the part that is sent,
@@ -55,8 +55,8 @@ pub struct Written {
     pub has_removed_expiry: bool,
 }
 
-impl<P: Platform> Write<P> {
-    pub(super) fn new(state: RoomState<P>, kind: StateKind, name: &str, body: Option<Bytes>) -> Self {
+impl Write {
+    pub(super) fn new(state: RoomState, kind: StateKind, name: &str, body: Option<Bytes>) -> Self {
         let room_id = state.inner.room.to_bytes();
         let request =
             WriteStateRequest { room_id, kind: kind.into(), name: name.into(), ..WriteStateRequest::default() };
@@ -271,7 +271,7 @@ impl<P: Platform> Write<P> {
     }
 }
 
-impl<P: Platform> RoomState<P> {
+impl RoomState {
     /// Returns the verdict on a write of the entry `name` that has an id, and acts on it. `duplicate` is the nodes'
     /// comparison if they knew the id.
     async fn judge_write(
@@ -337,7 +337,7 @@ pub(super) fn unexpected_outcome_error(answer: &WriteStateResponse) -> StateErro
     Error::new(ErrorCode::VersionSkew, message).into()
 }
 
-impl<P: Platform> IntoFuture for Write<P> {
+impl IntoFuture for Write {
     type Output = Result<Written, StateError>;
     type IntoFuture = BoxFuture<'static, Self::Output>;
 

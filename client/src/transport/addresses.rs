@@ -8,7 +8,6 @@ use unibus_proto::v1::GetTopologyResponse;
 
 use crate::transport::core::{Core, Rpc, request_topology, silent_node_error};
 use crate::transport::nodes::Node;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The interval at which a signed-in client refreshes the addresses of the nodes. Moving a node to another host takes
@@ -16,7 +15,7 @@ use crate::{Error, ErrorCode};
 #[doc(hidden)]
 pub const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-impl<P: Platform> Core<P> {
+impl Core {
     /// Starts a task that refreshes the nodes' addresses periodically. `generation` is the number of the current
     /// sign-in. The task ends when the client signs in again, the nodes refuse the credentials, or the client is
     /// dropped.

@@ -22,7 +22,7 @@ use crate::transport::hedge::AttemptResult;
 use crate::transport::known_ends::KnownEnds;
 use crate::transport::link::{CallWatchdog, Link, run_until_deadline};
 use crate::transport::nodes::{Node, NodeDirectory, Target};
-use crate::transport::platform::{Channel, Platform, random, timeout};
+use crate::transport::platform::{Channel, SharedPlatform, random, timeout};
 use crate::transport::retries;
 use crate::transport::signin::{Authorization, TokenCache};
 use crate::transport::singletons::Singletons;
@@ -39,8 +39,8 @@ const READ_HEDGE_DELAY: Duration = Duration::from_secs(1);
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// The state that all handles of a client share.
-pub(crate) struct Core<P: Platform> {
-    pub platform: P,
+pub(crate) struct Core {
+    pub platform: SharedPlatform,
     pub config: ClientConfig,
     pub identity: Identity,
     pub cluster: OnceLock<ClusterId>,
@@ -107,13 +107,13 @@ impl Rpc {
     }
 }
 
-impl<P: Platform> Core<P> {
-    pub fn new(platform: P, config: ClientConfig, identity: Identity) -> Arc<Self> {
+impl Core {
+    pub fn new(platform: SharedPlatform, config: ClientConfig, identity: Identity) -> Arc<Self> {
         let nodes = NodeDirectory::new(&config.nodes, u64::from_le_bytes(random(&platform)));
         let cluster = config.cluster_id.map_or_else(OnceLock::new, OnceLock::from);
         Arc::new_cyclic(|weak| Self {
             weak: weak.clone(),
-            platform: platform.for_client(),
+            platform: platform.for_client().unwrap_or(platform),
             config,
             ends: Mutex::new(KnownEnds::new(identity.ended_keys().clone())),
             identity,
@@ -451,7 +451,7 @@ macro_rules! unary {
     (wait $($call:tt)*) => { $crate::transport::core::unary!(@ wait, $($call)*); };
     ($name:ident, $($call:tt)*) => { $crate::transport::core::unary!(@ call, $name, $($call)*); };
     (@ $way:ident, $name:ident, $client:ident, $method:ident, $request:ty, $response:ty $(,)?) => {
-        impl<P: $crate::Platform> $crate::transport::core::Core<P> {
+        impl $crate::transport::core::Core {
             pub(crate) async fn $name(
                 &self,
                 target: &$crate::transport::nodes::Target,

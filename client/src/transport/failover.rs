@@ -6,7 +6,7 @@ use unibus_proto::code::ErrorCode;
 
 use crate::transport::core::Core;
 use crate::transport::link::CallWatchdog;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::{SharedPlatform, random};
 use crate::{ClientEvent, Error};
 
 /// The maximum number of times in a row that the client signs in again after a node has refused its token. If tokens
@@ -31,7 +31,7 @@ pub(crate) struct Failover {
 impl Failover {
     /// Returns whether the caller should sign in again and retry at once, because `error` may only mean that the token
     /// has expired. If so, also discards the refused token.
-    pub async fn should_sign_in_again<P: Platform>(&mut self, core: &Core<P>, generation: u64, error: &Error) -> bool {
+    pub async fn should_sign_in_again(&mut self, core: &Core, generation: u64, error: &Error) -> bool {
         let anew = error.code == ErrorCode::Unauthenticated && self.may_sign_in();
         if anew {
             self.consecutive_sign_ins += 1;
@@ -46,7 +46,7 @@ impl Failover {
 
     /// Counts a failure, and returns the pause before the next attempt. The pause grows exponentially, is half random,
     /// and is never shorter than the error's `retry_after`.
-    pub fn pause<P: Platform>(&mut self, platform: &P, error: &Error) -> Duration {
+    pub fn pause(&mut self, platform: &SharedPlatform, error: &Error) -> Duration {
         let ceiling = RETRY_PAUSE_MAX.min(RETRY_PAUSE_MIN * 2u32.pow(self.consecutive_failures.min(8)));
         self.consecutive_failures += 1;
         let random = u32::from_le_bytes(random(platform));
@@ -55,14 +55,14 @@ impl Failover {
     }
 
     /// Records that the node at `address` has failed with `error`. The client then avoids that node for a while.
-    pub fn note_node_failed<P: Platform>(&mut self, core: &Core<P>, address: &str, error: &Error) {
+    pub fn note_node_failed(&mut self, core: &Core, address: &str, error: &Error) {
         core.vitals.retries.add(1);
         core.note_failure(address, error);
         self.last_failure = Some((address.to_owned(), error.clone()));
     }
 
     /// Records that the next attempt uses the node at `address`. Emits `FailedOver` if another node failed before.
-    pub fn note_node_used<P: Platform>(&mut self, core: &Core<P>, address: &str) {
+    pub fn note_node_used(&mut self, core: &Core, address: &str) {
         if let Some((from, why)) = self.last_failure.take_if(|(from, _)| from != address) {
             core.events.emit(ClientEvent::FailedOver { from, to: address.to_owned(), why });
         }

@@ -11,7 +11,6 @@ use futures::stream::FuturesUnordered;
 use crate::transport::core::{Core, silent_node_error};
 use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::Node;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The result of one attempt of a call. An error is paired with the number of the sign-in whose token the attempt used,
@@ -27,7 +26,7 @@ struct HedgedRequest {
     failed: Vec<(Node, (u64, Error))>,
 }
 
-impl<P: Platform> Core<P> {
+impl Core {
     /// Sends a request to `first` by calling `ask`. If `may_hedge` is set, also sends it to a further node whenever no
     /// node has answered for the time `hedge`.
     ///

@@ -10,7 +10,7 @@ use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::v1::GetTopologyResponse;
 
 use crate::transport::link::Link;
-use crate::transport::platform::Platform;
+use crate::transport::platform::SharedPlatform;
 use crate::{Error, ErrorCode};
 
 /// The time for which a node is avoided after its first failure. It doubles with each further failure in a row.
@@ -226,7 +226,7 @@ impl NodeDirectory {
 
     /// Picks the node for a call: the one that `target` asks for, or else the one used last, or else the next working
     /// one.
-    pub fn pick<P: Platform>(&mut self, platform: &P, target: &Target) -> Result<Node, Error> {
+    pub fn pick(&mut self, platform: &SharedPlatform, target: &Target) -> Result<Node, Error> {
         let now = platform.now();
         let works = |entry: &KnownNode| entry.usable_at() <= now;
         let at = match target {
@@ -245,7 +245,7 @@ impl NodeDirectory {
     }
 
     /// Picks a node for which `is_asked` is false, preferably a working one. Returns `None` if all nodes were asked.
-    pub fn pick_unasked<P: Platform>(&mut self, platform: &P, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
+    pub fn pick_unasked(&mut self, platform: &SharedPlatform, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
         let (now, count) = (platform.now(), self.known_nodes.len());
         let order = (0..count).map(|step| (self.preferred_index + step) % count);
         let others = order.filter(|&at| !is_asked(&self.known_nodes[at].address));
@@ -255,7 +255,7 @@ impl NodeDirectory {
 
     /// Reserves a place for a stream or long poll on a connection to `node`. A connection carries a limited number of
     /// requests, and streams must not hold up other calls, so this opens an overflow connection if needed.
-    pub fn reserve_stream<P: Platform>(&mut self, platform: &P, node: &Node) -> StreamPermit {
+    pub fn reserve_stream(&mut self, platform: &SharedPlatform, node: &Node) -> StreamPermit {
         let entry = self.find_or_add_node(&node.address);
         entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         if permits_in_use(&entry.permit_counter) < MAIN_CONNECTION_STREAMS_MAX {
@@ -272,7 +272,7 @@ impl NodeDirectory {
         StreamPermit { link: link.clone(), _permit_counter: permit_counter.clone() }
     }
 
-    fn connect<P: Platform>(&mut self, platform: &P, at: usize) -> Node {
+    fn connect(&mut self, platform: &SharedPlatform, at: usize) -> Node {
         let entry = &mut self.known_nodes[at];
         entry.overflow.retain(|overflow| permits_in_use(&overflow.permit_counter) > 0);
         let open = || Link::new(platform, &entry.address, entry.label.clone(), self.round_trip);

@@ -5,11 +5,11 @@ use std::error::Error as StdError;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body_util::BodyExt as _;
 use tonic::Status;
-use tonic::client::GrpcService;
+use tonic::body::Body;
+use tower::util::BoxCloneSyncService;
 
 use crate::Error;
 use crate::error::cause::describe_cause;
@@ -20,29 +20,22 @@ pub use crate::transport::tokio_platform::TokioPlatform;
 /// Any error, boxed.
 pub type BoxError = Box<dyn StdError + Send + Sync>;
 
-/// Supplies the SDK with connections, tasks, time and randomness. Implementations must be cheap to clone.
-pub trait Platform: Clone + Send + Sync + 'static {
-    /// A connection to one node, opened on first use and reopened after a break.
-    ///
-    /// An error with a [`tonic::ConnectError`] in its chain means that nothing was sent.
-    type Channel: GrpcService<
-            tonic::body::Body,
-            ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-            Error: Into<BoxError>,
-            Future: Send,
-        > + Clone
-        + Send
-        + Sync
-        + 'static;
+/// A connection to one node, opened on first use and reopened after a break.
+///
+/// An error with a [`tonic::ConnectError`] in its chain means that nothing was sent.
+pub type Connection = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, BoxError>;
 
-    /// Adapts the platform for a new client. An implementation can use this to give each client resources of its own.
-    /// The default returns `self` unchanged.
-    #[must_use]
-    fn for_client(self) -> Self {
-        self
+/// The platform of a client, which all its handles and tasks share.
+pub(crate) type SharedPlatform = Arc<dyn Platform>;
+
+/// Supplies the SDK with connections, tasks, time and randomness.
+pub trait Platform: Send + Sync + 'static {
+    /// Returns the platform for a new client, if each client gets resources of its own. By default they share this one.
+    fn for_client(&self) -> Option<Arc<dyn Platform>> {
+        None
     }
     /// Creates a connection to `address` (host:port), without waiting for it to open.
-    fn channel(&self, address: &str) -> Self::Channel;
+    fn connection(&self, address: &str) -> Connection;
     /// Runs a task in the background.
     fn spawn(&self, task: BoxFuture<'static, ()>);
     /// Like [`spawn`](Self::spawn), for a task that only passes messages to or from connections. The task may share a
@@ -85,9 +78,15 @@ pub trait Platform: Clone + Send + Sync + 'static {
     }
 }
 
+/// Returns the real clocks and randomness, for unit tests.
+#[cfg(test)]
+pub(crate) fn test_platform() -> SharedPlatform {
+    Arc::new(TokioPlatform::without_tls())
+}
+
 /// Runs `future` for at most `duration`; `None` if the time ran out.
-pub(crate) async fn timeout<P: Platform, T>(
-    platform: &P,
+pub(crate) async fn timeout<T>(
+    platform: &SharedPlatform,
     duration: Duration,
     future: impl Future<Output = T>,
 ) -> Option<T> {
@@ -100,64 +99,44 @@ pub(crate) async fn timeout<P: Platform, T>(
 }
 
 /// Returns `N` random bytes from the platform.
-pub(crate) fn random<P: Platform, const N: usize>(platform: &P) -> [u8; N] {
+pub(crate) fn random<const N: usize>(platform: &SharedPlatform) -> [u8; N] {
     let mut bytes = [0; N];
     platform.fill_random(&mut bytes);
     bytes
 }
 
-/// A connection whose platform-specific type is erased. Its error type is `Status`, because a boxed error here would
-/// keep the compiler from proving that futures are `Send`.
-pub(crate) type Channel =
-    tower::util::BoxCloneSyncService<http::Request<tonic::body::Body>, http::Response<tonic::body::Body>, Status>;
+/// A connection whose errors name its node. Their type is `Status`, because a boxed error would keep the compiler from
+/// proving that the futures of calls are `Send`.
+pub(crate) type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, Status>;
 
-/// Hides the platform's type of a connection, and marks connection errors as [`crate::ErrorCode::Unreachable`].
-pub(crate) fn erase_channel_type<C>(channel: C, label: Arc<NodeLabel>) -> Channel
-where
-    C: GrpcService<
-            tonic::body::Body,
-            ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-            Error: Into<BoxError>,
-            Future: Send,
-        > + Clone
-        + Send
-        + Sync
-        + 'static,
-{
-    Channel::new(ErasedChannel { inner: channel, label })
+/// Names the node in a connection's errors, and marks a failure to connect as [`crate::ErrorCode::Unreachable`].
+pub(crate) fn label_errors(connection: Connection, label: Arc<NodeLabel>) -> Channel {
+    Channel::new(LabelledConnection { inner: connection, label })
 }
 
 #[derive(Clone)]
-struct ErasedChannel<C> {
-    inner: C,
+struct LabelledConnection {
+    inner: Connection,
     label: Arc<NodeLabel>,
 }
 
-impl<C> tower::Service<http::Request<tonic::body::Body>> for ErasedChannel<C>
-where
-    C: GrpcService<
-            tonic::body::Body,
-            ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
-            Error: Into<BoxError>,
-            Future: Send,
-        > + 'static,
-{
-    type Response = http::Response<tonic::body::Body>;
+impl tower::Service<http::Request<Body>> for LabelledConnection {
+    type Response = http::Response<Body>;
     type Error = Status;
     type Future = BoxFuture<'static, Result<Self::Response, Status>>;
 
     fn poll_ready(&mut self, context: &mut std::task::Context<'_>) -> std::task::Poll<Result<(), Status>> {
-        self.inner.poll_ready(context).map_err(|error| error_to_status(&*error.into(), &self.label))
+        self.inner.poll_ready(context).map_err(|error| error_to_status(&*error, &self.label))
     }
 
-    fn call(&mut self, request: http::Request<tonic::body::Body>) -> Self::Future {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let (answer, label) = (self.inner.call(request), self.label.clone());
         Box::pin(async move {
             match answer.await {
-                Ok(response) => Ok(response.map(|body| {
-                    tonic::body::Body::new(body.map_err(move |error| error_to_status(&*error.into(), &label)))
-                })),
-                Err(error) => Err(error_to_status(&*error.into(), &label)),
+                Ok(response) => {
+                    Ok(response.map(|body| Body::new(body.map_err(move |error| error_to_status(&error, &label)))))
+                }
+                Err(error) => Err(error_to_status(&*error, &label)),
             }
         })
     }

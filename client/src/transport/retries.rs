@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::transport::platform::Platform;
+use crate::transport::platform::SharedPlatform;
 
 /// The extra time for which a call that waits for a job or a lock is retried after its requested wait has ended. It is
 /// longer than a failover that includes a leader election.
@@ -28,7 +28,7 @@ pub(crate) fn with_deadline<F: Future>(time: Duration, calls: F) -> impl Future<
 
 /// Returns the deadline for the retries of a call that begins now and waits up to `wait` for a job or a lock. If `wait`
 /// is zero, returns `Duration::MAX`, so that only the client's time limit applies.
-pub(crate) fn deadline_for_wait<P: Platform>(platform: &P, wait: Duration) -> Duration {
+pub(crate) fn deadline_for_wait(platform: &SharedPlatform, wait: Duration) -> Duration {
     if wait.is_zero() {
         Duration::MAX
     } else {

@@ -22,7 +22,7 @@ use unibus_proto::version::VERSION;
 use crate::transport::core::{Core, silent_node_error};
 use crate::transport::link::CallWatchdog;
 use crate::transport::nodes::Node;
-use crate::transport::platform::{Channel, Platform};
+use crate::transport::platform::Channel;
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// The scheme of the `authorization` metadata.
@@ -76,7 +76,7 @@ pub(crate) struct TokenCache {
     current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
 }
 
-impl<P: Platform> Core<P> {
+impl Core {
     /// Returns the current token. Signs in at `node` first if there is no token, or if the token is about to expire.
     pub fn authorization<'a>(&'a self, node: &'a Node) -> BoxFuture<'a, Result<Authorization, Error>> {
         Box::pin(self.current_token_or_sign_in(node))

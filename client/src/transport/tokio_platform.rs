@@ -14,13 +14,14 @@ use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
+use tower::ServiceExt as _;
 use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
 use crate::error::cause::describe_cause;
 use crate::transport::saved::SavedCluster;
 use crate::transport::task_group::TaskGroup;
-use crate::{Error, ErrorCode, Platform};
+use crate::{BoxError, Connection, Error, ErrorCode, Platform};
 
 /// The time limit for opening a TCP connection to a node. A dead host does not answer at all, and the client must still
 /// try the next node within 3 s.
@@ -130,18 +131,17 @@ impl std::fmt::Debug for TokioPlatform {
 }
 
 impl Platform for TokioPlatform {
-    type Channel = Channel;
-
-    fn for_client(self) -> Self {
+    fn for_client(&self) -> Option<Arc<dyn Platform>> {
         // Clients that share a platform still use a core each.
-        Self { io_tasks: TaskGroup::default(), ..self }
+        Some(Arc::new(Self { io_tasks: TaskGroup::default(), ..self.clone() }))
     }
 
-    fn channel(&self, address: &str) -> Channel {
-        match self.endpoint(address) {
+    fn connection(&self, address: &str) -> Connection {
+        let channel = match self.endpoint(address) {
             Ok(endpoint) => endpoint.executor(self.io_tasks.clone()).connect_lazy(),
             Err(error) => failing_channel(format!("node address {address:?}: {error}")),
-        }
+        };
+        Connection::new(channel.map_err(BoxError::from))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -196,7 +196,7 @@ impl Platform for TokioPlatform {
 }
 
 /// Returns a connection on which every call fails with `why`. It stands in for an address that cannot be parsed,
-/// because [`Platform::channel`] cannot return an error.
+/// because [`Platform::connection`] cannot return an error.
 fn failing_channel(why: String) -> Channel {
     let connector = tower::service_fn(move |_: http::Uri| {
         let why = why.clone();

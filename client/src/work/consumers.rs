@@ -6,7 +6,7 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 use super::parse_consumer_name;
 use super::rooms_consumer::is_consumer_gone;
 use crate::bus::{invalid_error, parse_room_id};
-use crate::{ConsumerUpdate, Error, ErrorCode, Platform, Start, Unibus};
+use crate::{ConsumerUpdate, Error, ErrorCode, Start, Unibus};
 
 /// The settings for [`Unibus::ensure_consumer`]. By default, a new consumer begins with the earliest message.
 #[derive(Clone, Debug, Default)]
@@ -58,7 +58,7 @@ pub(super) fn parse_filter(rooms: &str) -> Result<SubjectFilter, Error> {
     rooms.parse().map_err(|why| invalid_error(&format!("filter {rooms:?}"), why))
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Creates the consumer of a room or a filter unless it exists. An existing consumer keeps its position, and the
     /// settings that are not given. For [another user's](Self::with_consumers_of) consumer, the call changes nothing,
     /// and fails if settings are given.

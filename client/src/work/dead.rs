@@ -12,14 +12,14 @@ use super::source::open_message;
 use super::{consumers, parse_consumer_name};
 use crate::bus::{invalid_error, parse_subject};
 use crate::e2e::{Opener, Refusal};
-use crate::{Client, Consumer, Error, Platform, Received, TokioPlatform, Unibus};
+use crate::{Client, Consumer, Error, Received, Unibus};
 
 /// A handle for listing, reading, retrying and discarding the dead letters of one consumer in one room.
-pub struct DeadLetters<P: Platform = TokioPlatform> {
-    client: Client<P>,
+pub struct DeadLetters {
+    client: Client,
     subject: Subject,
     name: ConsumerName,
-    opener: Opener<P>,
+    opener: Opener,
 }
 
 /// The message of a dead letter.
@@ -32,7 +32,7 @@ pub struct DeadLetter {
     pub refusal: Option<Refusal>,
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Returns a bus with the same connections and keys, whose consumer calls refer to the consumers of `user`.
     ///
     /// Admins of a room may do everything with those consumers except create them. Users with whom a consumer is
@@ -55,7 +55,7 @@ impl<P: Platform> Unibus<P> {
     /// # Ok(()) }
     /// ```
     #[doc(hidden)]
-    pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters<P>, Error> {
+    pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters, Error> {
         Ok(DeadLetters {
             client: self.client.clone(),
             subject: parse_subject(room)?,
@@ -75,7 +75,7 @@ impl<P: Platform> Unibus<P> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn dead_letters_of(&self, rooms: &str, name: &str) -> Result<Vec<DeadLetters<P>>, Error> {
+    pub async fn dead_letters_of(&self, rooms: &str, name: &str) -> Result<Vec<DeadLetters>, Error> {
         let consumers = self.list_consumers_named(rooms, name).await?;
         let affected = consumers.iter().filter(|consumer| consumer.dead > 0);
         affected.map(|consumer| self.dead_letters(&consumer.subject, name)).collect()
@@ -123,7 +123,7 @@ impl<P: Platform> Unibus<P> {
         rooms: &str,
         name: &str,
         sequences: Option<&[u64]>,
-    ) -> Result<Vec<(DeadLetters<P>, Vec<u64>)>, Error> {
+    ) -> Result<Vec<(DeadLetters, Vec<u64>)>, Error> {
         if sequences.is_some() && consumers::parse_filter(rooms)?.as_subject().is_none() {
             let step = format!("select dead letters of {rooms} by sequence");
             return Err(invalid_error(&step, "each room has its own sequences; name one room"));
@@ -139,7 +139,7 @@ impl<P: Platform> Unibus<P> {
     }
 }
 
-impl<P: Platform> DeadLetters<P> {
+impl DeadLetters {
     /// The subject of the room.
     ///
     /// See the example of [`Unibus::dead_letters_of`].
@@ -147,7 +147,7 @@ impl<P: Platform> DeadLetters<P> {
         &self.subject
     }
 
-    fn consumer(&self) -> Consumer<P> {
+    fn consumer(&self) -> Consumer {
         self.client.consumer(&self.subject, self.name.clone())
     }
 

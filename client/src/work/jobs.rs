@@ -17,7 +17,7 @@ use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid_error;
 use crate::e2e::Refusal;
 use crate::transport::retries;
-use crate::{Consumer, Error, ErrorCode, Platform, Received, TokioPlatform, in_same_trace};
+use crate::{Consumer, Error, ErrorCode, Received, in_same_trace};
 
 /// Maximum number of undecryptable messages that are remembered until the program calls [`Jobs::take_deferred`].
 const DEFERRED_MESSAGES_MAX: usize = 100;
@@ -25,8 +25,8 @@ const DEFERRED_MESSAGES_MAX: usize = 100;
 /// A handle from [`Worker::jobs`](super::Worker::jobs), with which a program pulls the jobs of a consumer. Clones share
 /// the keys, and may fetch at the same time.
 #[derive(Clone)]
-pub struct Jobs<P: Platform = TokioPlatform> {
-    source: Arc<JobSource<P>>,
+pub struct Jobs {
+    source: Arc<JobSource>,
     deferred: Arc<Mutex<VecDeque<(Received, Refusal)>>>,
 }
 
@@ -36,13 +36,13 @@ pub struct Jobs<P: Platform = TokioPlatform> {
 ///
 /// If the job has gone to another worker meanwhile, settling it changes nothing, and logs a [`Notice::Lost`].
 #[must_use = "a job that is not settled is delivered again"]
-pub struct LeasedJob<P: Platform = TokioPlatform> {
+pub struct LeasedJob {
     job: Job,
-    lease: Lease<P>,
+    lease: Lease,
 }
 
-impl<P: Platform> Jobs<P> {
-    pub(super) fn new(source: Arc<JobSource<P>>) -> Self {
+impl Jobs {
+    pub(super) fn new(source: Arc<JobSource>) -> Self {
         Self { source, deferred: Arc::default() }
     }
 
@@ -57,7 +57,7 @@ impl<P: Platform> Jobs<P> {
     /// job.ack().await?;
     /// # Ok(()) }
     /// ```
-    pub async fn next(&self) -> Result<LeasedJob<P>, Error> {
+    pub async fn next(&self) -> Result<LeasedJob, Error> {
         loop {
             if let Some(job) = self.fetch_until(1, FETCH_WAIT, Duration::MAX).await?.pop() {
                 return Ok(job);
@@ -81,7 +81,7 @@ impl<P: Platform> Jobs<P> {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob<P>>, Error> {
+    pub async fn fetch(&self, count_max: u32, wait: Duration) -> Result<Vec<LeasedJob>, Error> {
         self.fetch_until(count_max, wait, retries::deadline_for_wait(self.source.platform(), wait)).await
     }
 
@@ -91,7 +91,7 @@ impl<P: Platform> Jobs<P> {
         count_max: u32,
         wait: Duration,
         retries_end: Duration,
-    ) -> Result<Vec<LeasedJob<P>>, Error> {
+    ) -> Result<Vec<LeasedJob>, Error> {
         // Decryption must run to its end, so a task does the work. It releases the jobs that the caller has not taken.
         let fetched = Arc::new(Mutex::new(Vec::new()));
         let (caller, mut result) = mpsc::channel(1);
@@ -165,7 +165,7 @@ impl<P: Platform> Jobs<P> {
         caller: &mpsc::Sender<Result<(), Error>>,
         count_max: u32,
         wait: Duration,
-    ) -> Result<Vec<LeasedJob<P>>, Error> {
+    ) -> Result<Vec<LeasedJob>, Error> {
         let platform = self.source.platform();
         let ends = platform.now().saturating_add(wait);
         while !caller.is_closed() {
@@ -196,11 +196,7 @@ impl<P: Platform> Jobs<P> {
 
     /// Loads the files of a batch, and returns the jobs that remain in it. A job whose file cannot be loaded fails, and
     /// those that do not fit are released. If the caller is gone, the files of the remaining jobs are not loaded.
-    async fn load_files(
-        &self,
-        caller: &mpsc::Sender<Result<(), Error>>,
-        mut jobs: Vec<LeasedJob<P>>,
-    ) -> Vec<LeasedJob<P>> {
+    async fn load_files(&self, caller: &mpsc::Sender<Result<(), Error>>, mut jobs: Vec<LeasedJob>) -> Vec<LeasedJob> {
         let surplus = jobs.split_off(count_jobs_that_fit(jobs.iter().map(|job| &job.job), self.source.content_max));
         // If a result cannot be reported, its job is delivered again after the ack wait.
         drop(self.settle(surplus, JobOutcome::Release).await);
@@ -222,7 +218,7 @@ impl<P: Platform> Jobs<P> {
 
     /// Converts a delivery into a leased job. Returns `None` for a message that could not be decrypted, and records
     /// that message for `take_deferred`.
-    fn lease_or_note_deferred(&self, delivery: Delivery<P>) -> Option<LeasedJob<P>> {
+    fn lease_or_note_deferred(&self, delivery: Delivery) -> Option<LeasedJob> {
         match delivery {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
             Delivery::Deferred(message, refusal) => {
@@ -267,7 +263,7 @@ impl<P: Platform> Jobs<P> {
     /// # Ok(()) }
     /// ```
     #[doc(hidden)]
-    pub async fn settle(&self, jobs: Vec<LeasedJob<P>>, outcome: JobOutcome) -> Result<(), Error> {
+    pub async fn settle(&self, jobs: Vec<LeasedJob>, outcome: JobOutcome) -> Result<(), Error> {
         let mut result = Ok(());
         for leases in lease::group_by_consumer(jobs.into_iter().map(|job| job.lease).collect()) {
             result = result.and(lease::settle(leases, outcome).await.map(drop));
@@ -318,7 +314,7 @@ impl<P: Platform> Jobs<P> {
         &self,
         sequences: &[Sequence],
         outcome: Option<JobOutcome>,
-    ) -> Result<&Consumer<P>, Error> {
+    ) -> Result<&Consumer, Error> {
         let Some(consumer) = self.source.single_room_consumer() else {
             let step = format!("settle jobs of {} by sequence", self.source.filter);
             return Err(invalid_error(&step, "each room has its own sequences; create a worker for one room"));
@@ -334,7 +330,7 @@ fn task_ended_error() -> Error {
     Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result")
 }
 
-impl<P: Platform> LeasedJob<P> {
+impl LeasedJob {
     /// Acknowledges the job, so that it is not delivered again.
     ///
     /// Cancel safe: the job is either acknowledged or delivered again.
@@ -402,7 +398,7 @@ impl<P: Platform> LeasedJob<P> {
     }
 }
 
-impl<P: Platform> Deref for LeasedJob<P> {
+impl Deref for LeasedJob {
     type Target = Job;
 
     fn deref(&self) -> &Job {

@@ -19,16 +19,16 @@ use super::job::FailureAction;
 use super::source::JobSource;
 use super::{FailedJob, JobError, JobOutcome, Notice};
 use crate::transport::platform::timeout;
-use crate::{Consumer, Error, Fetched, Platform, in_same_trace};
+use crate::{Consumer, Error, Fetched, SharedPlatform, in_same_trace};
 
 /// The messages of one fetch, whose leases are extended with one call.
-struct LeaseBatch<P: Platform> {
-    source: Arc<JobSource<P>>,
+struct LeaseBatch {
+    source: Arc<JobSource>,
     room_id: RoomId,
     subject: Arc<str>,
     /// The consumer that settles the messages. It names the room by id, so that no settlement reaches a later room with
     /// the same subject.
-    consumer: Consumer<P>,
+    consumer: Consumer,
     lease_id: u64,
     /// The header that holds the consumer's ordering key; empty if there is none.
     key_header: String,
@@ -46,18 +46,18 @@ struct LeaseBatch<P: Platform> {
 }
 
 /// A worker's lease on one message. Dropping it ends the renewals without settling the message.
-pub(super) struct Lease<P: Platform> {
-    batch: Arc<LeaseBatch<P>>,
+pub(super) struct Lease {
+    batch: Arc<LeaseBatch>,
     pub(super) sequence: Sequence,
     pub(super) deliveries: u32,
 }
 
 /// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
-pub(super) fn begin_leases<P: Platform>(
-    source: &Arc<JobSource<P>>,
-    consumer: &Consumer<P>,
+pub(super) fn begin_leases(
+    source: &Arc<JobSource>,
+    consumer: &Consumer,
     FetchAnswer { messages: fetched, lease_id, key_header }: &FetchAnswer,
-) -> Vec<Lease<P>> {
+) -> Vec<Lease> {
     let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
     let renewal_interval = consumer.renewal_interval();
     let history = consumer.history_of(first.sequence);
@@ -94,9 +94,9 @@ pub(super) fn begin_leases<P: Platform>(
 }
 
 /// Extends the leases of a batch at each interval, until the batch is dropped.
-async fn renew_leases<P: Platform>(
-    platform: P,
-    batch: Weak<LeaseBatch<P>>,
+async fn renew_leases(
+    platform: SharedPlatform,
+    batch: Weak<LeaseBatch>,
     interval: Duration,
     mut dropped: oneshot::Receiver<()>,
 ) {
@@ -123,7 +123,7 @@ fn lost_among(held: &[HeldMessage], answer: &AckResponse) -> Vec<Sequence> {
     held.iter().map(|message| message.sequence).filter(is_lost).collect()
 }
 
-impl<P: Platform> LeaseBatch<P> {
+impl LeaseBatch {
     /// Reports a result to the consumer, and warns of each message for which it came too late.
     async fn report(&self, held: &[HeldMessage], report: Report) -> Result<AckResponse, Error> {
         let answer = self.source.retry_during_outage(|| self.consumer.report(held, &report)).await?;
@@ -138,7 +138,7 @@ impl<P: Platform> LeaseBatch<P> {
     }
 }
 
-impl<P: Platform> Lease<P> {
+impl Lease {
     /// Returns the number that identifies the cluster's last restore before the message was fetched; 0 if there was
     /// none.
     pub(super) fn history(&self) -> u64 {
@@ -184,7 +184,7 @@ impl<P: Platform> Lease<P> {
 
     /// Stops renewing the lease, and waits for a renewal that is in flight. If that renewal reached the nodes after the
     /// job's failure, the job would be retried after a full lease duration instead of its retry delay.
-    async fn end(self) -> Arc<LeaseBatch<P>> {
+    async fn end(self) -> Arc<LeaseBatch> {
         let batch = self.batch.clone();
         drop(self);
         drop(batch.renewing.lock().await);
@@ -222,7 +222,7 @@ impl<P: Platform> Lease<P> {
     }
 }
 
-impl<P: Platform> Drop for Lease<P> {
+impl Drop for Lease {
     fn drop(&mut self) {
         self.batch.deadlines.lock().remove(&self.sequence);
     }
@@ -230,9 +230,9 @@ impl<P: Platform> Drop for Lease<P> {
 
 /// Groups leases by consumer, which is identified by its room, user and name, and orders each group by sequence. Leases
 /// from before a restore of the cluster form groups of their own.
-pub(super) fn group_by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<Vec<Lease<P>>> {
+pub(super) fn group_by_consumer(mut leases: Vec<Lease>) -> Vec<Vec<Lease>> {
     leases.sort_by_key(|lease| lease.sequence);
-    let mut consumers = BTreeMap::<_, Vec<Lease<P>>>::new();
+    let mut consumers = BTreeMap::<_, Vec<Lease>>::new();
     for lease in leases {
         let source = &lease.batch.source;
         let consumer = (lease.room_id(), source.client().identity().handle.clone(), source.name.clone());
@@ -243,7 +243,7 @@ pub(super) fn group_by_consumer<P: Platform>(mut leases: Vec<Lease<P>>) -> Vec<V
 
 /// Ends the renewals of leases of one consumer. Returns one of their batches and all their messages, or `None` if
 /// `leases` is empty.
-async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBatch<P>>, Vec<HeldMessage>)> {
+async fn end_renewals(leases: Vec<Lease>) -> Option<(Arc<LeaseBatch>, Vec<HeldMessage>)> {
     let held = leases.iter().map(Lease::held_message).collect();
     let mut last = None;
     for lease in leases {
@@ -254,10 +254,7 @@ async fn end_renewals<P: Platform>(leases: Vec<Lease<P>>) -> Option<(Arc<LeaseBa
 
 /// Gives back messages whose decryption keys are missing, to be delivered again after `delay`. Returns the ranges of
 /// sequences that the consumer skips instead, because its user was not a member then.
-pub(super) async fn defer_unreadable<P: Platform>(
-    leases: Vec<Lease<P>>,
-    delay: Duration,
-) -> Result<Vec<Range<u64>>, Error> {
+pub(super) async fn defer_unreadable(leases: Vec<Lease>, delay: Duration) -> Result<Vec<Range<u64>>, Error> {
     let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
     let answer = batch.report(&held, Report::unreadable(delay)).await?;
     Ok(answer.set_aside.iter().map(|range| range.start..range.end).collect())
@@ -265,7 +262,7 @@ pub(super) async fn defer_unreadable<P: Platform>(
 
 /// Ends leases of one consumer, and reports the same outcome for all their messages. Returns the sequences of those that
 /// were lost.
-pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
+pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
     let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
     let lost = lost_among(&held, &batch.report(&held, report_of(outcome)).await?);
     count_outcomes(&batch.source, outcome, held.len() - lost.len());
@@ -273,9 +270,9 @@ pub(super) async fn settle<P: Platform>(leases: Vec<Lease<P>>, outcome: JobOutco
 }
 
 /// Reports the same outcome for messages of a consumer whose leases are not known.
-pub(super) async fn settle_by_sequence<P: Platform>(
-    source: &JobSource<P>,
-    consumer: &Consumer<P>,
+pub(super) async fn settle_by_sequence(
+    source: &JobSource,
+    consumer: &Consumer,
     sequences: Vec<Sequence>,
     outcome: JobOutcome,
 ) -> Result<(), Error> {
@@ -287,9 +284,9 @@ pub(super) async fn settle_by_sequence<P: Platform>(
 
 /// Reports an outcome for the deliveries of detached jobs, or renews their leases if `outcome` is `None`. Returns the
 /// sequences of those whose delivery is over.
-pub(super) async fn report_detached<P: Platform>(
-    source: &JobSource<P>,
-    consumer: &Consumer<P>,
+pub(super) async fn report_detached(
+    source: &JobSource,
+    consumer: &Consumer,
     jobs: &[(Sequence, u64)],
     outcome: Option<JobOutcome>,
 ) -> Result<Vec<Sequence>, Error> {
@@ -315,7 +312,7 @@ fn report_of(outcome: JobOutcome) -> Report {
 }
 
 /// Updates the client's job counters.
-fn count_outcomes<P: Platform>(source: &JobSource<P>, outcome: JobOutcome, count: usize) {
+fn count_outcomes(source: &JobSource, outcome: JobOutcome, count: usize) {
     let vitals = &source.client().core.vitals;
     match outcome {
         JobOutcome::Done => vitals.jobs_done.add(count),

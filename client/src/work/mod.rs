@@ -41,7 +41,7 @@ pub use self::jobs::{Jobs, LeasedJob};
 pub use self::notice::Notice;
 use self::source::JobSource;
 use crate::bus::{Unibus, invalid_error};
-use crate::{Error, Platform, RoomKey, Start, TokioPlatform};
+use crate::{Error, RoomKey, Start};
 
 /// Default job timeout. It is far longer than usual jobs take, yet a hung job is retried on the same day.
 const JOB_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -50,7 +50,7 @@ fn parse_consumer_name(text: &str) -> Result<ConsumerName, Error> {
     text.parse().map_err(|why| invalid_error(&format!("consumer {text:?}"), why))
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
     /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it
     /// was created.
@@ -89,7 +89,7 @@ impl<P: Platform> Unibus<P> {
     /// worker.run(|job| async move { Ok(tokio::fs::write("last-job", &job.message.body).await?) }).await?;
     /// # Ok(()) }
     /// ```
-    pub fn worker(&self, rooms: &str, name: &str) -> Worker<P> {
+    pub fn worker(&self, rooms: &str, name: &str) -> Worker {
         Worker {
             bus: self.clone(),
             rooms: rooms.into(),
@@ -120,8 +120,8 @@ impl<P: Platform> Unibus<P> {
 ///
 /// If the consumer has a key header, jobs with the same key run one after another, however many run in parallel.
 #[must_use = "it begins with `run` or `jobs`"]
-pub struct Worker<P: Platform = TokioPlatform> {
-    bus: Unibus<P>,
+pub struct Worker {
+    bus: Unibus,
     rooms: String,
     name: String,
     room_id: Option<RoomId>,
@@ -141,7 +141,7 @@ pub struct Worker<P: Platform = TokioPlatform> {
     on_event: Box<dyn FnMut(WorkerEvent) + Send>,
 }
 
-impl<P: Platform> Worker<P> {
+impl Worker {
     /// Sets the maximum number of handlers that run at a time. The default and the minimum is 1.
     ///
     /// ```no_run
@@ -341,7 +341,7 @@ impl<P: Platform> Worker<P> {
     /// jobs.next().await?.ack().await?;
     /// # Ok(()) }
     /// ```
-    pub fn jobs(self) -> Result<Jobs<P>, Error> {
+    pub fn jobs(self) -> Result<Jobs, Error> {
         Ok(Jobs::new(JobSource::new(&self)?))
     }
 }

@@ -9,9 +9,8 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
 use super::consumer::{FetchAnswer, FetchSize, OpenFetch};
-use crate::transport::platform::Platform;
 use crate::transport::retries;
-use crate::{Client, Consumer, Error, ErrorCode, Fetched, TokioPlatform};
+use crate::{Client, Consumer, Error, ErrorCode, Fetched};
 
 /// Pause after a node has reported work in the same rooms twice although they had none, which means that the node lags.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(10);
@@ -21,23 +20,23 @@ const FALSE_WORK_REPORTS_MAX: u32 = 20;
 
 /// A handle for fetching from the same-named consumers of all rooms that a filter selects.
 #[doc(hidden)]
-pub struct RoomsConsumer<P: Platform = TokioPlatform> {
-    client: Client<P>,
+pub struct RoomsConsumer {
+    client: Client,
     filter: SubjectFilter,
     name: ConsumerName,
     /// The rooms with work that were not fetched from yet; `None` before the first fetch.
     reported_rooms: Option<VecDeque<RoomId>>,
-    pub(crate) open_fetch: Arc<OpenFetch<P>>,
+    pub(crate) open_fetch: Arc<OpenFetch>,
 }
 
-type FetchedBatch<P> = Option<(Consumer<P>, FetchAnswer)>;
+type FetchedBatch = Option<(Consumer, FetchAnswer)>;
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns a handle for fetching from a consumer over a filter. Nothing is sent yet. If only single rooms have a
     /// consumer of this name, the first fetch [extends it to the filter](Self::put_filter_consumer), with the settings
     /// of the oldest one.
     #[doc(hidden)]
-    pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer<P> {
+    pub fn consumer_of_rooms(&self, filter: &SubjectFilter, name: ConsumerName) -> RoomsConsumer {
         RoomsConsumer {
             client: self.clone(),
             filter: filter.clone(),
@@ -48,16 +47,12 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> RoomsConsumer<P> {
+impl RoomsConsumer {
     /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer
     /// through which to settle them. Rooms with messages take turns. Returns `None` once `wait` has passed.
     ///
     /// A room is skipped if it or its consumer was removed, or if the caller may no longer read it.
-    pub async fn fetch(
-        &mut self,
-        count_max: u32,
-        wait: Duration,
-    ) -> Result<Option<(Consumer<P>, Vec<Fetched>)>, Error> {
+    pub async fn fetch(&mut self, count_max: u32, wait: Duration) -> Result<Option<(Consumer, Vec<Fetched>)>, Error> {
         let retries_end = retries::deadline_for_wait(&self.client.core.platform, wait);
         let found = retries::with_deadline(retries_end, self.fetch_except(&[], count_max.into(), wait)).await?;
         Ok(found.map(|(consumer, answer)| (consumer, answer.messages)))
@@ -69,7 +64,7 @@ impl<P: Platform> RoomsConsumer<P> {
         parked: &[RoomId],
         size: FetchSize,
         wait: Duration,
-    ) -> Result<FetchedBatch<P>, Error> {
+    ) -> Result<FetchedBatch, Error> {
         let Self { client, filter, name, reported_rooms, open_fetch } = self;
         if reported_rooms.is_none() {
             client.adopt_filter(filter, name).await?;
@@ -103,13 +98,13 @@ impl<P: Platform> RoomsConsumer<P> {
 }
 
 /// Takes rooms from the front of `rooms` until one has messages, and returns those.
-async fn fetch_from_next_room<P: Platform>(
-    client: &Client<P>,
+async fn fetch_from_next_room(
+    client: &Client,
     name: &ConsumerName,
-    open_fetch: &OpenFetch<P>,
+    open_fetch: &OpenFetch,
     rooms: &mut VecDeque<RoomId>,
     size: FetchSize,
-) -> Result<FetchedBatch<P>, Error> {
+) -> Result<FetchedBatch, Error> {
     let mut failed = None;
     while let Some(room) = rooms.pop_front() {
         let consumer = client.consumer(room, name.clone());

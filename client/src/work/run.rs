@@ -30,7 +30,7 @@ use crate::bus::catch_panics;
 use crate::e2e::Refusal;
 use crate::transport::platform::timeout;
 use crate::transport::trace;
-use crate::{Error, Platform, Received, in_same_trace};
+use crate::{Error, Received, in_same_trace};
 
 /// Maximum time for which a finished job waits, so that it can be acknowledged together with others. A few Raft commits
 /// take about this long.
@@ -44,11 +44,11 @@ const FAST_BATCH_TIME: Duration = Duration::from_millis(200);
 const BLOCKED_JOB_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a background operation that the worker's loop has started.
-enum Completion<P: Platform> {
-    Opened(Result<Vec<Delivery<P>>, Error>),
+enum Completion {
+    Opened(Result<Vec<Delivery>, Error>),
     /// The download of a job's file has ended.
-    Loaded(Box<Job>, Lease<P>, Result<(), JobError>),
-    Handled(Lease<P>, Result<(), JobError>),
+    Loaded(Box<Job>, Lease, Result<(), JobError>),
+    Handled(Lease, Result<(), JobError>),
     /// A handler was cancelled, because its job no longer belongs to this worker.
     Lost,
     /// A call that settles jobs has ended: the number of those jobs, and the events to report or the error.
@@ -59,13 +59,13 @@ enum Completion<P: Platform> {
     TurnChecked(Result<Vec<Consumer>, Error>),
 }
 
-struct WorkerLoop<P: Platform> {
-    settings: Worker<P>,
-    source: Arc<JobSource<P>>,
+struct WorkerLoop {
+    settings: Worker,
+    source: Arc<JobSource>,
     registration: Registration,
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
-    fetch: Option<BoxFuture<'static, Result<LeasedMessages<P>, Error>>>,
-    steps: FuturesUnordered<BoxFuture<'static, Completion<P>>>,
+    fetch: Option<BoxFuture<'static, Result<LeasedMessages, Error>>>,
+    steps: FuturesUnordered<BoxFuture<'static, Completion>>,
     is_decrypting: bool,
     order: JobOrder,
     claims: Claims,
@@ -74,14 +74,14 @@ struct WorkerLoop<P: Platform> {
     /// True while a worker with `in_order` asks the consumer whether a job has its turn.
     awaits_turn: bool,
     /// Deliveries that wait for a free handler. Their jobs are released at `release_at`.
-    queue: VecDeque<Delivery<P>>,
+    queue: VecDeque<Delivery>,
     release_at: Option<Duration>,
     /// A job whose file has just been loaded, and which gets the next handler.
-    loaded: Option<(Job, Lease<P>)>,
+    loaded: Option<(Job, Lease)>,
     /// Number of running handlers and downloads.
     running_handlers: usize,
     /// Finished jobs that wait to be acknowledged, which happens at `ack_at` at the latest.
-    awaiting_ack: Vec<Lease<P>>,
+    awaiting_ack: Vec<Lease>,
     ack_at: Option<Duration>,
     /// Number of jobs that are queued, running, done, or being settled.
     unsettled_jobs: usize,
@@ -112,10 +112,7 @@ struct WorkerLoop<P: Platform> {
 }
 
 /// Runs a worker to its end. A job's claim lasts as long as the handler's future, or any clone that the handler keeps.
-pub(crate) async fn run<P: Platform, F>(
-    settings: Worker<P>,
-    handler: impl FnMut(Job, &Arc<Claim>) -> F,
-) -> Result<WorkerEnd, Error>
+pub(crate) async fn run<F>(settings: Worker, handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
@@ -132,14 +129,14 @@ where
 }
 
 /// Owns a running worker. If it is dropped, a task shuts the worker down and settles its running jobs.
-struct FinishOnDrop<P: Platform>(Option<(BoxedLoop<P>, oneshot::Sender<BoxedLoop<P>>)>);
+struct FinishOnDrop(Option<(BoxedLoop, oneshot::Sender<BoxedLoop>)>);
 
-type BoxedLoop<P> = Box<WorkerLoop<P>>;
+type BoxedLoop = Box<WorkerLoop>;
 
-impl<P: Platform> FinishOnDrop<P> {
-    fn new(worker: WorkerLoop<P>) -> Self {
+impl FinishOnDrop {
+    fn new(worker: WorkerLoop) -> Self {
         // The task starts now, because the guard may be dropped outside of a runtime.
-        let (sender, dropped) = oneshot::channel::<BoxedLoop<P>>();
+        let (sender, dropped) = oneshot::channel::<BoxedLoop>();
         worker.source.platform().spawn(Box::pin(in_same_trace(async move {
             let Ok(mut worker) = dropped.await else { return };
             worker.begin_shutdown();
@@ -152,7 +149,7 @@ impl<P: Platform> FinishOnDrop<P> {
     }
 }
 
-impl<P: Platform> Drop for FinishOnDrop<P> {
+impl Drop for FinishOnDrop {
     fn drop(&mut self) {
         if let Some((worker, sender)) = self.0.take() {
             sender.send(worker).ok();
@@ -160,7 +157,7 @@ impl<P: Platform> Drop for FinishOnDrop<P> {
     }
 }
 
-impl<P: Platform> WorkerLoop<P> {
+impl WorkerLoop {
     /// Cancel safe: another call continues where this one was dropped.
     async fn run_to_end<F>(&mut self, mut handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
     where
@@ -190,7 +187,7 @@ impl<P: Platform> WorkerLoop<P> {
         }
     }
 
-    fn new(mut settings: Worker<P>) -> Result<Self, Error> {
+    fn new(mut settings: Worker) -> Result<Self, Error> {
         if settings.in_order {
             settings.parallel = 1;
         }
@@ -336,7 +333,7 @@ impl<P: Platform> WorkerLoop<P> {
         });
     }
 
-    fn on_fetched(&mut self, fetched: Result<LeasedMessages<P>, Error>) {
+    fn on_fetched(&mut self, fetched: Result<LeasedMessages, Error>) {
         self.fetch = None;
         match fetched {
             Err(error) => self.fail_and_shut_down(error),
@@ -354,7 +351,7 @@ impl<P: Platform> WorkerLoop<P> {
         }
     }
 
-    fn on_decrypted(&mut self, deliveries: Result<Vec<Delivery<P>>, Error>) {
+    fn on_decrypted(&mut self, deliveries: Result<Vec<Delivery>, Error>) {
         self.is_decrypting = false;
         let deliveries = match deliveries {
             Ok(deliveries) => deliveries,
@@ -383,7 +380,7 @@ impl<P: Platform> WorkerLoop<P> {
 
     /// Takes the next job from the queue if a handler is free. Undecryptable messages ahead of that job are reported
     /// first, so that the program sees all deliveries in order.
-    fn next_job(&mut self) -> Option<(Job, Lease<P>)> {
+    fn next_job(&mut self) -> Option<(Job, Lease)> {
         if let Some(loaded) = self.loaded.take() {
             return Some(loaded);
         }
@@ -417,7 +414,7 @@ impl<P: Platform> WorkerLoop<P> {
         None
     }
 
-    fn start_loading(&mut self, mut job: Job, lease: Lease<P>) {
+    fn start_loading(&mut self, mut job: Job, lease: Lease) {
         lease.restart_job_timeout();
         self.running_handlers += 1;
         let source = self.source.clone();
@@ -428,7 +425,7 @@ impl<P: Platform> WorkerLoop<P> {
         }));
     }
 
-    fn on_loaded(&mut self, job: Job, lease: Lease<P>, result: Result<(), JobError>) {
+    fn on_loaded(&mut self, job: Job, lease: Lease, result: Result<(), JobError>) {
         if result.is_err() && !self.is_draining {
             return self.on_handled(lease, result);
         }
@@ -437,7 +434,7 @@ impl<P: Platform> WorkerLoop<P> {
     }
 
     /// Claims a job for a handler. If the job is lost already or must wait for an earlier handler, it goes back instead.
-    fn claim_job(&mut self, job: &Job, lease: Lease<P>) -> Option<(Arc<Claim>, Lease<P>)> {
+    fn claim_job(&mut self, job: &Job, lease: Lease) -> Option<(Arc<Claim>, Lease)> {
         if lease.is_lost() {
             self.release_jobs(vec![lease]);
             return None;
@@ -510,7 +507,7 @@ impl<P: Platform> WorkerLoop<P> {
         &mut self,
         work: BoxFuture<'static, Option<Result<(), JobError>>>,
         claim: Arc<Claim>,
-        lease: Lease<P>,
+        lease: Lease,
     ) {
         let work = work.map(move |result| {
             drop(claim);
@@ -540,7 +537,7 @@ impl<P: Platform> WorkerLoop<P> {
         }));
     }
 
-    fn on_handled(&mut self, lease: Lease<P>, result: Result<(), JobError>) {
+    fn on_handled(&mut self, lease: Lease, result: Result<(), JobError>) {
         self.running_handlers -= 1;
         match result {
             Ok(()) => {
@@ -581,7 +578,7 @@ impl<P: Platform> WorkerLoop<P> {
         }
     }
 
-    fn take_queued_jobs(&mut self) -> Vec<Lease<P>> {
+    fn take_queued_jobs(&mut self) -> Vec<Lease> {
         self.release_at = None;
         let mut leases = Vec::new();
         for delivery in std::mem::take(&mut self.queue) {
@@ -593,7 +590,7 @@ impl<P: Platform> WorkerLoop<P> {
         leases
     }
 
-    fn release_jobs(&mut self, leases: Vec<Lease<P>>) {
+    fn release_jobs(&mut self, leases: Vec<Lease>) {
         self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
         for leases in lease::group_by_consumer(leases) {
             self.settle(leases, JobOutcome::Release);
@@ -601,7 +598,7 @@ impl<P: Platform> WorkerLoop<P> {
     }
 
     /// Settles jobs of one room. The program gets an event for each job that is acknowledged.
-    fn settle(&mut self, leases: Vec<Lease<P>>, outcome: JobOutcome) {
+    fn settle(&mut self, leases: Vec<Lease>, outcome: JobOutcome) {
         let places: Vec<_> = leases.iter().map(|lease| (lease.room_id(), lease.sequence)).collect();
         let settled = lease::settle(leases, outcome);
         self.steps.push(Box::pin(async move {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
 use crate::transport::platform::timeout;
-use crate::{Error, Platform, Unibus};
+use crate::{Error, Unibus};
 
 /// The workers of a bus and its clones that still run, or whose failure is yet to be reported.
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct WorkerStatus {
 pub(super) struct Registration(Arc<WorkerStatus>);
 
 impl Registration {
-    pub(super) fn new<P: Platform>(bus: &Unibus<P>) -> Self {
+    pub(super) fn new(bus: &Unibus) -> Self {
         let status = Arc::<WorkerStatus>::default();
         let workers = bus.client.core.shared::<RunningWorkers>();
         let mut workers = workers.0.lock();
@@ -67,7 +67,7 @@ impl Drop for Registration {
     }
 }
 
-impl<P: Platform> Unibus<P> {
+impl Unibus {
     /// Stops the running workers of this bus and its clones, and waits until their jobs are settled.
     /// [`close`](Self::close) includes this.
     ///

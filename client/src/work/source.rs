@@ -22,8 +22,8 @@ use crate::bus::parse_room_id;
 use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
 use crate::{
-    Client, Consumer, Error, ErrorCode, Fetched, Item, Platform, Position, Received, RoomKey, RoomsConsumer, Start,
-    Unibus,
+    Client, Consumer, Error, ErrorCode, Fetched, Item, Position, Received, RoomKey, RoomsConsumer, SharedPlatform,
+    Start, Unibus,
 };
 
 /// Maximum time for which one fetch waits for jobs. With a wildcard filter, the wait can continue this long after its
@@ -45,8 +45,8 @@ const CANCELLED_FETCH_RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 const READABLE_SEQUENCES_MAX: usize = 4_096;
 
 /// Fetches and decrypts the jobs of one worker, and holds the state that its fetches and leases share.
-pub(super) struct JobSource<P: Platform> {
-    pub(super) bus: Unibus<P>,
+pub(super) struct JobSource {
+    pub(super) bus: Unibus,
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
     pub(super) job_timeout: Duration,
@@ -57,9 +57,9 @@ pub(super) struct JobSource<P: Platform> {
     leaves_undelivered: bool,
     /// The worker's room; `None` if a wildcard filter selects its rooms.
     room: Option<RoomKey>,
-    consumers: ConsumerHandles<P>,
-    open_fetch: Arc<OpenFetch<P>>,
-    opener: Mutex<Opener<P>>,
+    consumers: ConsumerHandles,
+    open_fetch: Arc<OpenFetch>,
+    opener: Mutex<Opener>,
     /// Set once the consumer is known to exist, and from the start if the worker may not create it. A consumer that is
     /// removed later is not created again, because it would deliver every job again.
     has_consumer: OnceCell<()>,
@@ -81,18 +81,18 @@ pub(super) struct JobSource<P: Platform> {
     missed: parking_lot::Mutex<BTreeMap<Arc<str>, (u64, Duration)>>,
 }
 
-enum ConsumerHandles<P: Platform> {
-    OfRoom(Consumer<P>),
-    OfFilter(Box<Mutex<RoomsConsumer<P>>>),
+enum ConsumerHandles {
+    OfRoom(Consumer),
+    OfFilter(Box<Mutex<RoomsConsumer>>),
 }
 
 /// The messages of one fetch, all of one room and not decrypted yet.
-pub(super) type LeasedMessages<P> = Vec<(Fetched, Lease<P>)>;
+pub(super) type LeasedMessages = Vec<(Fetched, Lease)>;
 
 /// A fetched message after decryption.
-pub(super) enum Delivery<P: Platform> {
+pub(super) enum Delivery {
     /// The message is readable, and is now a job of this worker.
-    Job(Job, Lease<P>),
+    Job(Job, Lease),
     /// The message cannot be decrypted, and has gone back to the consumer. Its body is empty.
     Deferred(Received, Refusal),
 }
@@ -101,7 +101,7 @@ pub(super) enum Delivery<P: Platform> {
 /// reason.
 type Opened = (Received, Option<Refusal>);
 
-pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: Received) -> Result<Opened, Error> {
+pub(super) async fn open_message(opener: &mut Opener, message: Received) -> Result<Opened, Error> {
     match opener.open(Item::Message(message)).await? {
         (Item::Message(message), None) => Ok((message, None)),
         (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
@@ -109,8 +109,8 @@ pub(super) async fn open_message<P: Platform>(opener: &mut Opener<P>, message: R
     }
 }
 
-impl<P: Platform> JobSource<P> {
-    pub(super) fn new(worker: &Worker<P>) -> Result<Arc<Self>, Error> {
+impl JobSource {
+    pub(super) fn new(worker: &Worker) -> Result<Arc<Self>, Error> {
         let client = &worker.bus.client;
         let name = parse_consumer_name(&worker.name)?;
         let filter = consumers::parse_filter(&worker.rooms)?;
@@ -147,16 +147,16 @@ impl<P: Platform> JobSource<P> {
         }))
     }
 
-    pub(super) fn client(&self) -> &Client<P> {
+    pub(super) fn client(&self) -> &Client {
         &self.bus.client
     }
 
-    pub(super) fn platform(&self) -> &P {
+    pub(super) fn platform(&self) -> &SharedPlatform {
         &self.client().core.platform
     }
 
     /// The consumer of a worker for one room, or `None` if a filter selects the rooms.
-    pub(super) fn single_room_consumer(&self) -> Option<&Consumer<P>> {
+    pub(super) fn single_room_consumer(&self) -> Option<&Consumer> {
         match &self.consumers {
             ConsumerHandles::OfRoom(consumer) => Some(consumer),
             ConsumerHandles::OfFilter(_) => None,
@@ -249,7 +249,7 @@ impl<P: Platform> JobSource<P> {
 
     /// Fetches messages, or none once `wait` has passed. Their leases are extended from here on,
     /// because looking for a key can take longer than the consumer's ack wait.
-    pub(super) async fn fetch(self: Arc<Self>, size: FetchSize, wait: Duration) -> Result<LeasedMessages<P>, Error> {
+    pub(super) async fn fetch(self: Arc<Self>, size: FetchSize, wait: Duration) -> Result<LeasedMessages, Error> {
         let begun = self.platform().now();
         self.prepare_to_fetch().await?;
         let wait = wait.saturating_sub(self.platform().now() - begun);
@@ -315,7 +315,7 @@ impl<P: Platform> JobSource<P> {
     }
 
     /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
-    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer<P>, fetched: FetchAnswer) -> LeasedMessages<P> {
+    pub(super) fn lease(self: &Arc<Self>, consumer: &Consumer, fetched: FetchAnswer) -> LeasedMessages {
         if consumer.missed() > 0 {
             let subject = fetched.messages.first().map_or(self.filter.as_str(), |first| &first.message.subject);
             self.report_missed(subject.into(), consumer.missed());
@@ -348,7 +348,7 @@ impl<P: Platform> JobSource<P> {
         self: Arc<Self>,
         size: FetchSize,
         mut wait: Duration,
-    ) -> Result<LeasedMessages<P>, Error> {
+    ) -> Result<LeasedMessages, Error> {
         loop {
             let sealed = self.clone().fetch(size, wait).await?;
             if !sealed.is_empty() {
@@ -376,7 +376,7 @@ impl<P: Platform> JobSource<P> {
         self: Arc<Self>,
         size: FetchSize,
         unreadable: Option<Error>,
-    ) -> Result<LeasedMessages<P>, Error> {
+    ) -> Result<LeasedMessages, Error> {
         let has_retries = |consumer: &v1::Consumer| consumer.waiting > 0;
         let will_retry = |consumer: &v1::Consumer| consumer.waiting > 0 && !consumer.paused;
         let mut wait = Duration::ZERO;
@@ -448,7 +448,7 @@ impl<P: Platform> JobSource<P> {
     /// so that a broken key store uses up no deliveries. The result is empty if one room of a filter is gone.
     ///
     /// Not cancel safe, unless the source is dropped as well.
-    pub(super) async fn open(self: Arc<Self>, sealed: LeasedMessages<P>) -> Result<Vec<Delivery<P>>, Error> {
+    pub(super) async fn open(self: Arc<Self>, sealed: LeasedMessages) -> Result<Vec<Delivery>, Error> {
         let (fetched, leases): (Vec<_>, Vec<_>) = sealed.into_iter().unzip();
         let (opened, room_refusal) = match self.decrypt(fetched).await {
             Ok(opened) => opened,

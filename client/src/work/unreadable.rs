@@ -16,7 +16,7 @@ use super::lease::{self, Lease};
 use super::source::JobSource;
 use super::{JobOutcome, Notice};
 use crate::e2e::{Outlook, Refusal};
-use crate::{Error, Platform, Received};
+use crate::{Error, Received};
 
 /// Delay before an undecryptable message is delivered again, and before a worker retries a room that it has refused to
 /// read.
@@ -24,9 +24,9 @@ const DEFER_DELAY: Duration = Duration::from_secs(30);
 
 /// Gives the undecryptable messages of one fetch back to their consumer, as this module's documentation describes.
 /// Returns the sequences of the messages that will be delivered again because their keys are missing.
-pub(super) async fn settle_unreadable<P: Platform>(
-    source: &JobSource<P>,
-    unreadable: Vec<(Received, Refusal, Lease<P>)>,
+pub(super) async fn settle_unreadable(
+    source: &JobSource,
+    unreadable: Vec<(Received, Refusal, Lease)>,
     room_refusal: Option<Error>,
 ) -> Result<BTreeSet<Sequence>, Error> {
     let Some((first, ..)) = unreadable.first() else { return Ok(BTreeSet::new()) };

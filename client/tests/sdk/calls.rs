@@ -234,7 +234,7 @@ async fn a_node_that_never_answers_is_left() {
 }
 
 /// Three configured nodes, two of which accept connections and never answer.
-async fn with_two_silent_nodes(patience: Duration) -> (Cluster, Client<FakePlatform>) {
+async fn with_two_silent_nodes(patience: Duration) -> (Cluster, Client) {
     let cluster = Cluster::new();
     (1..=2).for_each(|node| cluster.lock().node(node).deaf = true);
     cluster.lock().leader = 3;

@@ -7,11 +7,11 @@ use tokio::time::sleep;
 use unibus_client::e2e::KeyStore;
 use unibus_client::{ErrorCode, Message, Outbox, Unibus};
 
-use crate::fake::{Cluster, FakePlatform, ROOM};
+use crate::fake::{Cluster, ROOM};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn connect(cluster: &Cluster) -> (Unibus<FakePlatform>, Outbox<FakePlatform>) {
+async fn connect(cluster: &Cluster) -> (Unibus, Outbox) {
     let bus = Unibus::with_store(cluster.client().await, KeyStore::in_memory());
     let outbox = bus.outbox(&cluster.lock().room(ROOM).subject).unwrap();
     (bus, outbox)

@@ -20,14 +20,14 @@ type Worked = Arc<Mutex<BTreeMap<String, u32>>>;
 
 const ROOM: &str = "ops.log";
 
-async fn connect(cluster: &Cluster) -> Unibus<FakePlatform> {
+async fn connect(cluster: &Cluster) -> Unibus {
     Unibus::with_store(cluster.client().await, KeyStore::in_memory())
 }
 
 /// Answers in capital letters, and refuses one question.
-async fn serve(client: Client<FakePlatform>, worked: Worked) {
+async fn serve(client: Client, worked: Worked) {
     let service = Unibus::with_store(client, KeyStore::in_memory()).serve(ROOM).await.unwrap();
-    let answer = |request: Request<FakePlatform>| {
+    let answer = |request: Request| {
         let question = String::from_utf8(request.message.body.to_vec()).unwrap();
         *worked.lock().entry(question.clone()).or_default() += 1;
         async move {
@@ -84,7 +84,7 @@ async fn a_lost_node_costs_no_answer_and_no_work_is_done_twice() {
 async fn an_answer_is_shown_while_it_grows_and_is_whole_whatever_was_lost() {
     let cluster = Cluster::new();
     let service = connect(&cluster).await.serve(ROOM).await.unwrap();
-    tokio::spawn(service.run(async |request: Request<FakePlatform>| {
+    tokio::spawn(service.run(async |request: Request| {
         request.show(0, "one ").await?;
         // The part at byte 4 was lost.
         request.show(8, "three ").await?;

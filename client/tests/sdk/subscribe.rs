@@ -8,7 +8,7 @@ use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::{ClientEvent, ErrorCode, Item, Start, SubscribeOptions, Subscription};
 
-use crate::fake::{Cluster, FakePlatform, ROOM, SubscribeFault};
+use crate::fake::{Cluster, ROOM, SubscribeFault};
 
 fn filter(text: &str) -> SubjectFilter {
     text.parse().unwrap()
@@ -37,7 +37,7 @@ fn place(item: &Item) -> Option<(RoomId, u64)> {
     }
 }
 
-async fn read(subscription: &mut Subscription<FakePlatform>, count: usize) -> Vec<u64> {
+async fn read(subscription: &mut Subscription, count: usize) -> Vec<u64> {
     let mut sequences = Vec::new();
     while sequences.len() < count {
         let next = tokio::time::timeout(Duration::from_secs(120), subscription.next()).await;

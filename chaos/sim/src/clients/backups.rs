@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Error, ErrorCode, Platform};
+use unibus_client::{Client, Error, ErrorCode};
 use unibus_proto::backup::files_of;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::NodeId;
@@ -50,10 +50,7 @@ impl Run {
 }
 
 /// Fetches the files that are missing from a new backup.
-pub async fn fetch<P: Platform>(
-    client: &Client<P>,
-    files: &mut BTreeMap<FileSum, Bytes>,
-) -> Result<BackupRecord, Error> {
+pub async fn fetch(client: &Client, files: &mut BTreeMap<FileSum, Bytes>) -> Result<BackupRecord, Error> {
     let mut backup = client.create_backup().await?;
     let record = backup.record().clone();
     for sum in files_of(&record).map_err(|why| Error::new(ErrorCode::Internal, why))? {

@@ -16,7 +16,6 @@ use crate::invariants::consumers::INVARIANT;
 use crate::plan::Plan;
 use crate::run::{Run, liveness};
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
@@ -34,7 +33,7 @@ fn name() -> ConsumerName {
     "work".parse().expect("a valid name")
 }
 
-async fn ack(recorder: &Recorder, consumer: &Consumer<SimPlatform>, done: &[Sequence]) -> Result<(), Error> {
+async fn ack(recorder: &Recorder, consumer: &Consumer, done: &[Sequence]) -> Result<(), Error> {
     recorder.ack_begun(done);
     consumer.ack(done.iter().copied()).await?;
     recorder.work_done(done);
@@ -42,7 +41,7 @@ async fn ack(recorder: &Recorder, consumer: &Consumer<SimPlatform>, done: &[Sequ
 }
 
 /// Fetches messages until the load ends, and acknowledges most of them.
-async fn work(load: Load, consumer: Consumer<SimPlatform>, mut random: Random) {
+async fn work(load: Load, consumer: Consumer, mut random: Random) {
     while !load.stopped() {
         let asked = load.recorder.now_nanos();
         let count = 1 + random.below(16) as u32;

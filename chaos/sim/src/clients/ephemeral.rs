@@ -148,7 +148,7 @@ async fn listen(load: Load, platform: SimPlatform, identity: Identity, name: Str
 }
 
 /// Removes a member, retrying until it succeeds, and records when it was done.
-async fn remove(load: Load, client: Client<SimPlatform>, user: Identity) {
+async fn remove(load: Load, client: Client, user: Identity) {
     loop {
         match client.remove_member(subject(), &user.handle).await {
             Ok(_) => return load.recorder.removed(user.handle.as_str()),

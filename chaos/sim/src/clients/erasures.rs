@@ -15,7 +15,6 @@ use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Run, liveness};
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 use crate::sim::timer::SimInstant;
@@ -45,9 +44,9 @@ fn purged_room() -> Subject {
 
 struct Eraser {
     run: Run,
-    client: Client<SimPlatform>,
+    client: Client,
     /// A client of each node alone.
-    pinned: Vec<(NodeId, Client<SimPlatform>)>,
+    pinned: Vec<(NodeId, Client)>,
     random: Random,
     /// Number of bodies so far, which makes each unique.
     bodies: u64,

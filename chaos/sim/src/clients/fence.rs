@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Error, Item, Platform, Start, SubscribeOptions};
+use unibus_client::{Client, Error, Item, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::id::Handle as User;
 use unibus_proto::principal::Principal;
@@ -73,7 +73,7 @@ pub struct Access {
 impl Access {
     /// Takes the access away. False if a shard was not told, so that the access may remain there. A node that was cut
     /// off does not count: it applies this change before anything newer.
-    pub async fn take<P: Platform>(&self, client: &Client<P>, by_grant: bool) -> Result<bool, Error> {
+    pub async fn take(&self, client: &Client, by_grant: bool) -> Result<bool, Error> {
         let missing = match by_grant {
             true => client.remove_grant(&self.principal(), &self.rooms, &[Right::Subscribe]).await?.missing,
             false => client.revoke_user(&self.user).await?.missing,
@@ -82,7 +82,7 @@ impl Access {
     }
 
     /// Gives the access back.
-    pub async fn give<P: Platform>(&self, client: &Client<P>, by_grant: bool) -> Result<(), Error> {
+    pub async fn give(&self, client: &Client, by_grant: bool) -> Result<(), Error> {
         match by_grant {
             true => client.add_grant(&self.principal(), &self.rooms, &[Right::Subscribe]).await.map(drop),
             false => client.reinstate_user(&self.user).await.map(drop),
@@ -95,7 +95,7 @@ impl Access {
 }
 
 /// Takes the access away, retrying until every shard was told, and records when it was gone.
-async fn lose(load: &Load, client: &Client<SimPlatform>, access: &Access, by_grant: bool) {
+async fn lose(load: &Load, client: &Client, access: &Access, by_grant: bool) {
     loop {
         match access.take(client, by_grant).await {
             Ok(true) => return load.recorder.loses(),
@@ -110,7 +110,7 @@ async fn lose(load: &Load, client: &Client<SimPlatform>, access: &Access, by_gra
 }
 
 /// Gives the access back, retrying until it succeeds. True if the load has ended meanwhile.
-async fn regain(load: &Load, client: &Client<SimPlatform>, access: &Access, by_grant: bool) -> bool {
+async fn regain(load: &Load, client: &Client, access: &Access, by_grant: bool) -> bool {
     while let Err(error) = access.give(client, by_grant).await {
         Handle::current().note(&format!("eve's access cannot be given back: {error}"));
         SimRuntime::sleep(RETRY).await;

@@ -14,7 +14,6 @@ use crate::history::in_order::Received;
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
@@ -42,14 +41,14 @@ fn plain() -> ConsumerName {
 }
 
 /// Makes the room and its consumer, and publishes until the load ends.
-async fn publish(load: Load, client: Client<SimPlatform>, mut random: Random) {
+async fn publish(load: Load, client: Client, mut random: Random) {
     while !load.stopped() {
         drop(publish_some(&load, &client, &mut random).await);
         SimRuntime::sleep(RETRY).await;
     }
 }
 
-async fn publish_some(load: &Load, client: &Client<SimPlatform>, random: &mut Random) -> Result<(), Error> {
+async fn publish_some(load: &Load, client: &Client, random: &mut Random) -> Result<(), Error> {
     let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
     match client.create_room_with(&room(), unibus_client::RoomSettings::new(policy).until_acked(true)).await {
         Err(error) if error.code != ErrorCode::AlreadyExists => return Err(error),
@@ -68,7 +67,7 @@ async fn publish_some(load: &Load, client: &Client<SimPlatform>, random: &mut Ra
 }
 
 /// Fetches messages until the load ends. Some are given back or forgotten, and the later ones have to wait for them.
-async fn work(load: Load, client: Client<SimPlatform>, name: ConsumerName, mut random: Random) {
+async fn work(load: Load, client: Client, name: ConsumerName, mut random: Random) {
     let consumer = client.consumer(room(), name.clone());
     while !load.stopped() {
         let Ok(fetched) = consumer.fetch(1 + random.below(8) as u32, Duration::from_secs(2)).await else {

@@ -26,7 +26,6 @@ use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Run, liveness};
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::join::SimJoinHandle;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
@@ -43,7 +42,7 @@ const FIRST_CLIENT: u64 = 2_000;
 /// Longest time for the last steps of the clients, and for the final readings.
 const PATIENCE: Duration = Duration::from_secs(300);
 
-type SimClient = Client<SimPlatform>;
+type SimClient = Client;
 
 /// Creates an encrypted room with keyrings or with letters. A new cluster needs a moment until it supports keyrings.
 pub(crate) async fn create_encrypted(
@@ -73,7 +72,7 @@ async fn insist<T, F: Future<Output = Result<T, Error>>>(step: impl Fn() -> F) -
 }
 
 /// A new program without a disk.
-fn program(client: &SimClient) -> Sealer<SimPlatform> {
+fn program(client: &SimClient) -> Sealer {
     Sealer::with_store(client.clone(), KeyStore::in_memory())
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Platform};
+use unibus_client::Client;
 use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::v1::{ClaimKeysRequest, ClaimKeysResponse, DeviceName, OneTimeKey, PublishKeysRequest, Signed};
@@ -49,7 +49,7 @@ impl Exchange {
     }
 
     /// Takes keys of a device, and repeats each answered request: the second answer must equal the first.
-    pub async fn take<P: Platform>(self, client: Client<P>, device: DeviceName, mut random: Random) {
+    pub async fn take(self, client: Client, device: DeviceName, mut random: Random) {
         while self.is_open() {
             let (mut id, devices) = ([0; 16], vec![device.clone()]);
             random.fill(&mut id);
@@ -66,7 +66,7 @@ impl Exchange {
     }
 
     /// Publishes the keys of a device, some of them again.
-    pub async fn own<P: Platform>(self, owner: Client<P>, cluster: ClusterId, mut random: Random) {
+    pub async fn own(self, owner: Client, cluster: ClusterId, mut random: Random) {
         let mut next = 1;
         while self.is_open() {
             if publish(&owner, cluster, next).await {
@@ -84,7 +84,7 @@ fn ids(taken: &ClaimKeysResponse) -> impl Iterator<Item = u64> + '_ {
 }
 
 /// The device whose keys are taken.
-pub fn device_of<P: Platform>(owner: &Client<P>) -> DeviceName {
+pub fn device_of(owner: &Client) -> DeviceName {
     owner.identity().device_name()
 }
 
@@ -117,7 +117,7 @@ impl Run {
 }
 
 /// Publishes the keys from `next` on, and some of those before. True if the request was answered.
-async fn publish<P: Platform>(owner: &Client<P>, cluster: ClusterId, next: u64) -> bool {
+async fn publish(owner: &Client, cluster: ClusterId, next: u64) -> bool {
     let ids = next.saturating_sub(AGAIN).max(1)..next + BATCH;
     let one_time_keys = ids.map(|id| key(owner.identity(), cluster, id)).collect();
     owner.publish_keys(PublishKeysRequest { one_time_keys, ..PublishKeysRequest::default() }).await.is_ok()

@@ -16,7 +16,6 @@ use crate::plan::{Fault, Plan};
 use crate::run::{Run, SAMPLE, liveness};
 use crate::sim::clock::SimClock;
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::runtime::SimRuntime;
 
 /// Retention time in milliseconds. It is longer than most runs: what is dropped was dropped too early.
@@ -89,7 +88,7 @@ impl Run {
 }
 
 /// Publishes until the load ends.
-async fn publish(load: Load, client: Client<SimPlatform>, room: RoomId) {
+async fn publish(load: Load, client: Client, room: RoomId) {
     let mut publisher = None;
     while !load.stopped() {
         SimRuntime::sleep(PAUSE).await;
@@ -106,7 +105,7 @@ async fn publish(load: Load, client: Client<SimPlatform>, room: RoomId) {
 }
 
 /// Fetches a message again and again without acknowledging it, until the load ends.
-async fn forget(load: Load, client: Client<SimPlatform>, room: RoomId) {
+async fn forget(load: Load, client: Client, room: RoomId) {
     let consumer = client.consumer(room, "forgetful".parse().expect("a valid name"));
     while !load.stopped() {
         match consumer.fetch(1, Duration::from_millis(500)).await {

@@ -11,7 +11,6 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, FetchResponse, RoomPolicy};
 
 use super::workload::Load;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
@@ -24,7 +23,7 @@ const PAUSE_MS_MAX: u64 = 3_000;
 pub(super) struct LossyWorker {
     pub load: Load,
     pub liar: Liar,
-    pub client: Client<SimPlatform>,
+    pub client: Client,
     pub random: Random,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Error, ErrorCode, Platform, Start};
+use unibus_client::{Client, Error, ErrorCode, Start};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::principal::Principal;
@@ -70,7 +70,7 @@ pub struct Owned {
 
 impl Owned {
     /// Makes the room of writer number `writer`.
-    pub async fn make<P: Platform>(client: &Client<P>, writer: u64) -> Result<Self, String> {
+    pub async fn make(client: &Client, writer: u64) -> Result<Self, String> {
         let subject = subject(writer);
         let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
         let made = client.create_room(&subject, policy).await.map_err(|error| format!("create {subject}: {error}"))?;
@@ -78,13 +78,13 @@ impl Owned {
     }
 
     /// Finds the room of writer number `writer`.
-    async fn find<P: Platform>(client: &Client<P>, writer: u64) -> Result<Self, String> {
+    async fn find(client: &Client, writer: u64) -> Result<Self, String> {
         let subject = subject(writer);
         let room = client.room(&subject).await.map_err(|error| format!("look for {subject}: {error}"))?;
         Self::of(client, writer, &room)
     }
 
-    fn of<P: Platform>(client: &Client<P>, writer: u64, room: &Room) -> Result<Self, String> {
+    fn of(client: &Client, writer: u64, room: &Room) -> Result<Self, String> {
         let room = RoomId::from_bytes(&room.room_id).map_err(|error| error.to_string())?;
         Ok(Self { writer, room, user_key: client.identity().user_key.to_bytes() })
     }
@@ -102,7 +102,7 @@ impl Owned {
         "registers".parse().expect("a valid name")
     }
 
-    async fn put<P: Platform>(&self, client: &Client<P>, kind: Kind, version: u64) -> Result<(), Error> {
+    async fn put(&self, client: &Client, kind: Kind, version: u64) -> Result<(), Error> {
         let (user, setting) = (self.user(version), LEAST_SETTING + version);
         match kind {
             Kind::Users => {
@@ -126,7 +126,7 @@ impl Owned {
     }
 
     /// Reads a register whose newest acknowledged version is `newest`.
-    async fn get<P: Platform>(&self, client: &Client<P>, kind: Kind, newest: u64) -> Result<Versions, Error> {
+    async fn get(&self, client: &Client, kind: Kind, newest: u64) -> Result<Versions, Error> {
         Ok(match kind {
             Kind::Users => match client.user(&self.user(newest)).await {
                 Err(error) if error.code == ErrorCode::UserNotFound => Versions::of_row(newest, false),
@@ -159,13 +159,7 @@ impl Registry {
     }
 
     /// Writes versions through one client until the end: a user each time, and one of `others` in turn.
-    pub async fn write<P: Platform>(
-        self,
-        client: Client<P>,
-        owned: Owned,
-        others: &'static [Kind],
-        mut random: Random,
-    ) {
+    pub async fn write(self, client: Client, owned: Owned, others: &'static [Kind], mut random: Random) {
         for version in 1.. {
             let other = others.get(version as usize % others.len().max(1)).copied();
             for kind in [Some(Kind::Users), other].into_iter().flatten() {
@@ -179,7 +173,7 @@ impl Registry {
     }
 
     /// Writes a version, retrying until it is acknowledged.
-    pub async fn write_one<P: Platform>(&self, client: &Client<P>, owned: &Owned, kind: Kind, version: u64) {
+    pub async fn write_one(&self, client: &Client, owned: &Owned, kind: Kind, version: u64) {
         let number = self.recorder.begin_write(owned.register(kind), version);
         loop {
             match Box::pin(owned.put(client, kind, version)).await {
@@ -192,7 +186,7 @@ impl Registry {
     }
 
     /// Reads the registers of all writers, through the node to which the client is pinned, until the end.
-    pub async fn read<P: Platform>(self, client: Client<P>, node: String, all: Vec<Owned>, mut random: Random) {
+    pub async fn read(self, client: Client, node: String, all: Vec<Owned>, mut random: Random) {
         // Most reads ask for users, which takes one read barrier. For the other kinds a node makes two.
         let kinds = [Kind::Users, Kind::Users, Kind::Users, Kind::Grants, Kind::Policy, Kind::Members, Kind::Consumer];
         while self.is_open() {
@@ -204,7 +198,7 @@ impl Registry {
     }
 
     /// Reads a register that has an acknowledged version. True if the read was answered.
-    pub async fn read_one<P: Platform>(&self, client: &Client<P>, node: &str, owned: &Owned, kind: Kind) -> bool {
+    pub async fn read_one(&self, client: &Client, node: &str, owned: &Owned, kind: Kind) -> bool {
         let (register, began) = (owned.register(kind), self.recorder.now_nanos());
         let newest = self.recorder.history().registers.newest(register);
         if newest == 0 {

@@ -15,7 +15,6 @@ use crate::history::removals::{Deleted, Delivered, Seen};
 use crate::plan::Plan;
 use crate::run::Run;
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
@@ -34,7 +33,7 @@ fn name() -> ConsumerName {
 /// The rooms of a run, and a client that deletes them.
 struct Remover {
     load: Load,
-    client: Client<SimPlatform>,
+    client: Client,
     subject: Subject,
     random: Random,
 }
@@ -105,7 +104,7 @@ impl Remover {
 }
 
 /// Asks a node for the rooms that were deleted last.
-async fn look(load: Load, client: Client<SimPlatform>, node: String, mut random: Random) {
+async fn look(load: Load, client: Client, node: String, mut random: Random) {
     while !load.stopped() {
         SimRuntime::sleep(Duration::from_millis(random.below(LOOK_PAUSE_MS_MAX))).await;
         let Some(room) = load.recorder.history().removals.deleted.last().map(|deleted| deleted.room) else { continue };

@@ -14,7 +14,6 @@ use super::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Run, locked};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a replaced key is shown, and used when the room's admins have signed it";
@@ -37,8 +36,8 @@ pub(crate) async fn play(run: &Run, plan: &Plan, dir: &Path) -> Result<(), Viola
 
 /// A member of the room, with a program that keeps its keys.
 struct Member {
-    client: Client<SimPlatform>,
-    sealer: Sealer<SimPlatform>,
+    client: Client,
+    sealer: Sealer,
     subject: Subject,
 }
 

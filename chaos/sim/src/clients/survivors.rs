@@ -17,7 +17,6 @@ use unibus_proto::v1::{ConsumerSettings, DeviceKind, RoomPolicy, RoomRole, UserR
 
 use super::backups::{self, Saved};
 use crate::history::survivors::Survived;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
@@ -44,18 +43,18 @@ fn name() -> ConsumerName {
 
 /// A member of the encrypted room.
 struct Member {
-    client: Client<SimPlatform>,
-    sealer: Sealer<SimPlatform>,
+    client: Client,
+    sealer: Sealer,
 }
 
 impl Member {
-    async fn new(client: Client<SimPlatform>, dir: &Path) -> Result<Self, Error> {
+    async fn new(client: Client, dir: &Path) -> Result<Self, Error> {
         let sealer = Sealer::new(client.clone(), dir);
         sealer.resolve(&subject(SECRETS)).await?;
         Ok(Self { client, sealer })
     }
 
-    async fn add(admin: &Client<SimPlatform>, handle: &str, dir: &Path, random: &mut Random) -> Result<Self, Error> {
+    async fn add(admin: &Client, handle: &str, dir: &Path, random: &mut Random) -> Result<Self, Error> {
         let handle = handle.parse().expect("a handle");
         let identity = Identity::generate(handle, DeviceKind::Service, 1, |buffer| random.fill(buffer));
         admin.add_user(&identity.public_card(), UserRole::Member).await?;
@@ -85,8 +84,8 @@ pub(crate) struct Survivors {
     reader: Member,
     /// Is removed after the backup.
     removed: Member,
-    subscription: Subscription<SimPlatform>,
-    worker: Consumer<SimPlatform>,
+    subscription: Subscription,
+    worker: Consumer,
     /// The jobs that the worker has fetched since the backup.
     held: Vec<Sequence>,
     /// The first sequence of the log that is not in the backup.
@@ -95,7 +94,7 @@ pub(crate) struct Survivors {
 
 impl Survivors {
     /// Creates the rooms, and uses them.
-    pub async fn begin(client: Client<SimPlatform>, dir: &Path, mut random: Random) -> Result<Self, Error> {
+    pub async fn begin(client: Client, dir: &Path, mut random: Random) -> Result<Self, Error> {
         let plaintext = RoomPolicy { persist: true, ..RoomPolicy::default() };
         client.create_room(&subject(LOG), plaintext).await?;
         let settings = ConsumerSettings { ack_wait_ms: ACK_WAIT_MS, ..ConsumerSettings::default() };
@@ -193,7 +192,7 @@ impl Survivors {
 }
 
 /// Fetches this many jobs, as far as they arrive.
-async fn fetch(worker: &Consumer<SimPlatform>, count: usize) -> Result<Vec<Sequence>, Error> {
+async fn fetch(worker: &Consumer, count: usize) -> Result<Vec<Sequence>, Error> {
     let mut jobs = Vec::new();
     while jobs.len() < count {
         let fetched = worker.fetch(count as u32, PATIENCE).await?;

@@ -45,12 +45,7 @@ impl Load {
     }
 
     /// Connects, retrying until it succeeds.
-    pub async fn connect(
-        &self,
-        platform: &SimPlatform,
-        identity: &Identity,
-        pin: Option<String>,
-    ) -> Client<SimPlatform> {
+    pub async fn connect(&self, platform: &SimPlatform, identity: &Identity, pin: Option<String>) -> Client {
         loop {
             let config = self.config().pinned(pin.clone());
             match Client::connect(platform.clone(), config, identity.clone()).await {
@@ -69,7 +64,7 @@ impl Load {
 }
 
 /// Makes the rooms.
-pub async fn create_rooms(client: &Client<SimPlatform>, count: u64) -> Result<Vec<RoomId>, String> {
+pub async fn create_rooms(client: &Client, count: u64) -> Result<Vec<RoomId>, String> {
     let mut rooms = Vec::new();
     for number in 0..count {
         let subject: Subject = format!("sim.r{number}").parse().map_err(|error| format!("subject: {error}"))?;
@@ -104,7 +99,7 @@ fn outcome(answer: Result<unibus_client::Ack, Error>) -> Outcome {
 pub struct Producer {
     number: u64,
     load: Load,
-    client: Client<SimPlatform>,
+    client: Client,
     rooms: Vec<RoomId>,
     random: Random,
     pause_ms_max: u64,
@@ -115,14 +110,7 @@ pub struct Producer {
 
 impl Producer {
     /// A producer that publishes into `rooms`.
-    pub fn new(
-        number: u64,
-        load: Load,
-        client: Client<SimPlatform>,
-        rooms: Vec<RoomId>,
-        random: Random,
-        pause_ms_max: u64,
-    ) -> Self {
+    pub fn new(number: u64, load: Load, client: Client, rooms: Vec<RoomId>, random: Random, pause_ms_max: u64) -> Self {
         let (publishers, waiting) = (BTreeMap::new(), VecDeque::new());
         Self { number, load, client, rooms, random, pause_ms_max, publishers, waiting, sent: 0 }
     }
@@ -187,7 +175,7 @@ impl Producer {
 }
 
 /// Publishes one message, and records its result.
-pub async fn publish_one(load: &Load, client: &Client<SimPlatform>, room: RoomId, body: &'static str) -> Outcome {
+pub async fn publish_one(load: &Load, client: &Client, room: RoomId, body: &'static str) -> Outcome {
     let publisher = match client.publisher(room).open().await {
         Ok(publisher) => publisher,
         Err(error) => {
@@ -208,7 +196,7 @@ pub(crate) async fn send(load: &Load, publisher: &Publisher, room: RoomId, body:
 
 /// Sends messages as a named producer and then, as after a restart, all of them again from the first one on. The second
 /// run must get the answers of the first.
-pub async fn repeat(load: Load, client: Client<SimPlatform>, room: RoomId, count: u64) {
+pub async fn repeat(load: Load, client: Client, room: RoomId, count: u64) {
     let bodies: Vec<_> = (0..count).map(|number| Bytes::from(format!("named m{number}"))).collect();
     let mut firsts = Vec::new();
     for run in 0..2 {
@@ -291,7 +279,7 @@ pub async fn read(load: Load, platform: SimPlatform, identity: Identity, plan: R
 }
 
 /// Moves a reader that was slower than retention to the current start of its rooms.
-async fn move_on(load: &Load, client: &Client<SimPlatform>, positions: &mut BTreeMap<RoomId, Sequence>, reader: usize) {
+async fn move_on(load: &Load, client: &Client, positions: &mut BTreeMap<RoomId, Sequence>, reader: usize) {
     for (room, next) in positions {
         let Ok(row) = client.room(*room).await else { continue };
         if row.floor > next.0 {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
-use unibus_client::{Client, Platform};
+use unibus_client::Client;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{NodeId, RequestId, RoomId};
 use unibus_proto::v1::user_service_client::UserServiceClient;
@@ -396,19 +396,19 @@ impl Run {
     }
 
     /// A new client of all nodes.
-    pub async fn client(&self) -> Client<SimPlatform> {
+    pub async fn client(&self) -> Client {
         self.client_of(None).await
     }
 
     /// A new client of all nodes, or of one only.
-    pub(crate) async fn client_of(&self, pin: Option<String>) -> Client<SimPlatform> {
+    pub(crate) async fn client_of(&self, pin: Option<String>) -> Client {
         // Each client has a number of its own: two clients with one random stream would create the same producer.
         let number = 400 + locked(&self.clients).len() as u64;
         self.load.connect(&self.platform(number), &self.identity, pin).await
     }
 
     /// Publishes one message and waits for the answer.
-    pub async fn publish_as(&self, client: &Client<SimPlatform>, room: RoomId, body: &'static str) -> Outcome {
+    pub async fn publish_as(&self, client: &Client, room: RoomId, body: &'static str) -> Outcome {
         workload::publish_one(&self.load, client, room, body).await
     }
 

@@ -13,7 +13,6 @@ use crate::clients::workload;
 use crate::history::Outcome;
 use crate::invariants::Violation;
 use crate::invariants::steady::{self, Period, Request};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::runtime::SimRuntime;
 use crate::sim::timer::SimInstant;
 
@@ -44,7 +43,7 @@ impl Run {
         steady::check(&period)
     }
 
-    async fn observe(&self, client: &Client<SimPlatform>, room: RoomId) -> Result<Period, Violation> {
+    async fn observe(&self, client: &Client, room: RoomId) -> Result<Period, Violation> {
         let terms = || self.cluster.statuses().into_iter().map(|status| status.term);
         let routes = self.cluster.hub().geography().routes();
         let open = async || {

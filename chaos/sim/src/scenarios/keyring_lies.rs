@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use unibus_client::e2e::{KeyStore, Refusal, Sealer, Trust};
 use unibus_client::internal::open_sealed;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Platform, Received, Start, SubscribeOptions};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
 use unibus_proto::files::Identity;
 use unibus_proto::id::DeviceId;
 use unibus_proto::position::Sequence;
@@ -27,7 +27,6 @@ use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 
@@ -83,11 +82,11 @@ struct Scene<'a> {
     dir: &'a Path,
     subject: Subject,
     liar: Liar,
-    alice: Client<SimPlatform>,
+    alice: Client,
     /// Alice's device, on a connection without lies.
-    admin: Client<SimPlatform>,
-    bob: Client<SimPlatform>,
-    eve: Client<SimPlatform>,
+    admin: Client,
+    bob: Client,
+    eve: Client,
 }
 
 impl<'a> Scene<'a> {
@@ -122,7 +121,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Lets a program of alice publish under the current lies, and ends them. Returns the keyrings that it sent to nodes.
-    async fn attempt(&self, program: Sealer<SimPlatform>, to: &Subject) -> (Result<(), Error>, Vec<PutKeyringRequest>) {
+    async fn attempt(&self, program: Sealer, to: &Subject) -> (Result<(), Error>, Vec<PutKeyringRequest>) {
         self.liar.overhear("PutKeyring");
         let said = say(program, to, "for members alone").await;
         let puts = self.liar.overheard("PutKeyring");
@@ -131,7 +130,7 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that a program of alice calls the current lie corrupt with the words `says`, and wraps nothing.
-    async fn refuses(&self, lie: &str, program: Sealer<SimPlatform>, to: &Subject, says: &str) -> Played {
+    async fn refuses(&self, lie: &str, program: Sealer, to: &Subject, says: &str) -> Played {
         let (said, puts) = self.attempt(program, to).await;
         let is_named = said.as_ref().is_err_and(|it| it.code == ErrorCode::Corrupt && it.message.contains(says));
         self.count(LIE, is_named && puts.is_empty(), || {
@@ -140,14 +139,14 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that a program of alice refuses a message under the current lies, and ends them.
-    async fn rejects(&self, lie: &str, program: &Sealer<SimPlatform>, message: Received, reason: Refusal) -> Played {
+    async fn rejects(&self, lie: &str, program: &Sealer, message: Received, reason: Refusal) -> Played {
         let found = text(program, message).await?;
         self.liar.be_honest();
         self.count(LIE, found == Err(reason), || format!("{lie}: found {found:?}, expected {reason:?}"))
     }
 
     /// Publishes with a new program, and returns the message as nodes show it.
-    async fn said(&self, client: &Client<SimPlatform>, to: &Subject, text: &'static str) -> Played<Received> {
+    async fn said(&self, client: &Client, to: &Subject, text: &'static str) -> Played<Received> {
         say(diskless(client), to, text).await?;
         newest(&self.admin, to).await
     }
@@ -371,13 +370,13 @@ impl<'a> Scene<'a> {
     }
 
     /// Checks that a true message opens.
-    async fn reads<P: Platform>(&self, program: &Sealer<P>, message: Received) -> Played {
+    async fn reads(&self, program: &Sealer, message: Received) -> Played {
         let place = format!("message {} of {}", message.sequence, message.subject);
         let found = text(program, message).await?;
         found.map(drop).map_err(|refusal| Failure(format!("{place} is refused without a lie: {refusal:?}")))
     }
 
-    fn with_disk(&self) -> Sealer<SimPlatform> {
+    fn with_disk(&self) -> Sealer {
         Sealer::new(self.alice.clone(), &self.dir.join("alice"))
     }
 
@@ -388,7 +387,7 @@ impl<'a> Scene<'a> {
     }
 
     /// New programs of alice that have pins, each with its description.
-    fn pinned(&self, trust: &Trust) -> [(Sealer<SimPlatform>, &'static str); 2] {
+    fn pinned(&self, trust: &Trust) -> [(Sealer, &'static str); 2] {
         [(self.with_disk(), "with a disk"), (diskless(&self.alice).trusting(trust.clone()), "with a trust file")]
     }
 
@@ -481,12 +480,12 @@ impl<'a> Scene<'a> {
 }
 
 /// The newest message of a room.
-pub(super) async fn newest(client: &Client<SimPlatform>, of: &Subject) -> Played<Received> {
+pub(super) async fn newest(client: &Client, of: &Subject) -> Played<Received> {
     messages(client, of).await?.pop().ok_or_else(|| Failure(format!("{of} has no message")))
 }
 
 /// All messages of a room, as nodes deliver them.
-pub(super) async fn messages(client: &Client<SimPlatform>, of: &Subject) -> Played<Vec<Received>> {
+pub(super) async fn messages(client: &Client, of: &Subject) -> Played<Vec<Received>> {
     let filter = of.as_str().parse().expect("a subject is a filter");
     let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
     let mut items = client.subscribe(&filter, Start::Earliest, options).await?;
@@ -508,32 +507,24 @@ pub(super) fn somebody(handle: &str, keys: &str) -> Identity {
     Identity::generate(handle.parse().expect("a handle"), DeviceKind::Service, 1, |buffer| random.fill(buffer))
 }
 
-pub(super) async fn sign_up(
-    run: &Run,
-    admin: &Client<SimPlatform>,
-    name: &str,
-    client: u64,
-) -> Played<Client<SimPlatform>> {
+pub(super) async fn sign_up(run: &Run, admin: &Client, name: &str, client: u64) -> Played<Client> {
     let identity = somebody(name, name);
     admin.add_user(&identity.public_card(), UserRole::Member).await?;
     Ok(run.load().connect(&run.platform(client), &identity, None).await)
 }
 
 /// A new program without a disk or a trust file.
-pub(super) fn diskless<P: Platform>(client: &Client<P>) -> Sealer<P> {
+pub(super) fn diskless(client: &Client) -> Sealer {
     Sealer::with_store(client.clone(), KeyStore::in_memory())
 }
 
-pub(super) async fn say<P: Platform>(program: Sealer<P>, to: &Subject, text: &'static str) -> Result<(), Error> {
+pub(super) async fn say(program: Sealer, to: &Subject, text: &'static str) -> Result<(), Error> {
     let publisher = Box::pin(open_sealed(&program, to)).await?;
     publisher.send(text).await.map(drop)
 }
 
 /// The text of a message for a program, or the reason why there is none.
-pub(super) async fn text<P: Platform>(
-    program: &Sealer<P>,
-    message: Received,
-) -> Result<Result<String, Refusal>, Error> {
+pub(super) async fn text(program: &Sealer, message: Received) -> Result<Result<String, Refusal>, Error> {
     let opened = Box::pin(program.open(message)).await?;
     Ok(opened.refusal.map_or_else(|| Ok(String::from_utf8_lossy(&opened.message.body).into_owned()), Err))
 }

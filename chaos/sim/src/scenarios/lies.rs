@@ -24,7 +24,6 @@ use super::{signing_lies, state_lies};
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::random::Random;
 
@@ -63,10 +62,10 @@ struct Scene<'a> {
     run: &'a Run,
     subject: Subject,
     liar: Liar,
-    alice: Client<SimPlatform>,
-    sealer: Sealer<SimPlatform>,
-    bob: Client<SimPlatform>,
-    bobs: Sealer<SimPlatform>,
+    alice: Client,
+    sealer: Sealer,
+    bob: Client,
+    bobs: Sealer,
     /// Bob's outdated device list.
     first_devices: GetDeviceListResponse,
     mallory: Identity,
@@ -105,14 +104,14 @@ impl<'a> Scene<'a> {
         Ok(scene)
     }
 
-    async fn say(&self, sealer: &Sealer<SimPlatform>, text: &'static str) -> Result<(), Error> {
+    async fn say(&self, sealer: &Sealer, text: &'static str) -> Result<(), Error> {
         let room = sealer.resolve(&self.subject).await?;
         room.ok_or_else(|| Error::new(unibus_client::ErrorCode::NotEncrypted, "it would be sent as plaintext"))?;
         open_sealed(sealer, &self.subject).await?.send(text).await.map(drop)
     }
 
     /// Checks that alice publishes nothing while this lie is told, and that the error contains `says`.
-    async fn refuses(&self, lie: &str, sealer: &Sealer<SimPlatform>, says: &str) -> Result<(), Violation> {
+    async fn refuses(&self, lie: &str, sealer: &Sealer, says: &str) -> Result<(), Violation> {
         let said = self.say(sealer, "for bob alone").await;
         self.liar.be_honest();
         self.judge(lie, said, says)
@@ -132,7 +131,7 @@ impl<'a> Scene<'a> {
     }
 
     /// A sealer without stored state, as on a new device.
-    fn stranger(&self, name: &str) -> Sealer<SimPlatform> {
+    fn stranger(&self, name: &str) -> Sealer {
         Sealer::new(self.alice.clone(), &self.dir.join(name))
     }
 

@@ -33,7 +33,6 @@ use crate::plan::Plan;
 use crate::run::cluster::Cluster;
 use crate::run::{Report, Run, locked, scripted, simulate};
 use crate::sim::env::SimEnv;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::hub::LinkTiming;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
@@ -286,12 +285,7 @@ async fn spread_script(run: &Run, plan: &Plan) -> Result<(), Violation> {
     run.scan(&rooms).await
 }
 
-async fn publish_to_all(
-    run: &Run,
-    client: &Client<SimPlatform>,
-    rooms: &[RoomId],
-    body: &'static str,
-) -> Result<(), Violation> {
+async fn publish_to_all(run: &Run, client: &Client, rooms: &[RoomId], body: &'static str) -> Result<(), Violation> {
     for room in rooms {
         match run.publish_as(client, *room, body).await {
             Outcome::Acked { .. } => {}

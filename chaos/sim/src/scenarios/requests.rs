@@ -24,7 +24,6 @@ use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::hub::{Endpoint, LinkTiming};
 use crate::sim::runtime::SimRuntime;
 
@@ -33,7 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const QUICK: Duration = Duration::from_millis(1);
 const SLOW: Duration = Duration::from_millis(50);
 
-type Bus = Unibus<SimPlatform>;
+type Bus = Unibus;
 type Checked<T = ()> = Result<T, Box<dyn std::error::Error>>;
 
 /// Plays all cases on three nodes, each in a room of its own.
@@ -301,7 +300,7 @@ impl<'a> Room<'a> {
     async fn serve_on(&self, bus: Bus, work: Duration, is_direct: bool) -> Checked<Replier> {
         let service = Box::pin(bus.serve(self.subject)).await?.direct(is_direct);
         let runs = self.runs.clone();
-        let echo = move |request: Request<SimPlatform>| {
+        let echo = move |request: Request| {
             let question = request.message.body;
             *runs.lock().entry(question.clone()).or_default() += 1;
             SimRuntime::sleep(work).map(move |()| Ok::<_, Infallible>(Message::new(question)))

@@ -11,7 +11,6 @@ use unibus_proto::v1::{RoomPolicy, RoomRole, RunPlace, SealedBody};
 use super::keyring_lies::{Failure, Played, diskless, messages, resealed, say, seal_of, sign_up, subject, text};
 use crate::clients::keyrings::create_encrypted;
 use crate::run::{Run, locked};
-use crate::sim::grpc::SimPlatform;
 
 const LIE: &str = "run-lie-found-out";
 const ERASURE: &str = "run-erasure-complete";
@@ -19,7 +18,7 @@ const ERASURE: &str = "run-erasure-complete";
 const COUNT: usize = 5;
 
 /// Stores two runs and a single message, and plays all lies.
-pub(super) async fn play(run: &Run, admin: &Client<SimPlatform>) -> Played {
+pub(super) async fn play(run: &Run, admin: &Client) -> Played {
     let writer = sign_up(run, admin, "dave", 624).await?;
     let subject = subject("team.runs");
     create_encrypted(admin, &subject, RoomPolicy { persist: true, ..RoomPolicy::default() }, true).await?;
@@ -41,7 +40,7 @@ pub(super) async fn play(run: &Run, admin: &Client<SimPlatform>) -> Played {
 }
 
 /// Publishes two runs in one session. Each message has its number as its body and in a header.
-async fn publish_runs(writer: &Client<SimPlatform>, to: &Subject) -> Played {
+async fn publish_runs(writer: &Client, to: &Subject) -> Played {
     let program = diskless(writer);
     let publisher = open_sealed(&program, to).await?;
     let numbered = |number: usize| Message::new(number.to_string()).header("number", number.to_string());
@@ -57,7 +56,7 @@ async fn publish_runs(writer: &Client<SimPlatform>, to: &Subject) -> Played {
 
 struct Scene<'a> {
     run: &'a Run,
-    admin: &'a Client<SimPlatform>,
+    admin: &'a Client,
     subject: Subject,
     /// The two runs and the single message, as honest nodes show them.
     stored: Vec<Received>,
@@ -69,7 +68,7 @@ impl Scene<'_> {
     }
 
     /// Checks that a program reads true messages, each with its own body.
-    async fn reads(&self, program: &Sealer<SimPlatform>, messages: &[Received]) -> Played {
+    async fn reads(&self, program: &Sealer, messages: &[Received]) -> Played {
         for message in messages {
             let expected = message.header("number").unwrap_or("alone");
             let found = text(program, message.clone()).await?;

@@ -13,7 +13,6 @@ use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Run, locked};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 
 /// Longer than the interval at which publishers look for key requests.
@@ -35,7 +34,7 @@ pub(super) struct Scene<'a> {
     invariant: &'static str,
     pub run: &'a Run,
     pub subject: Subject,
-    pub people: [Client<SimPlatform>; 3],
+    pub people: [Client; 3],
     pub dir: &'a Path,
 }
 
@@ -64,17 +63,17 @@ impl<'a> Scene<'a> {
     }
 
     /// A program of a person, which keeps its keys in a directory.
-    pub async fn program(&self, person: usize, keys: &Path) -> Result<Sealer<SimPlatform>, Error> {
+    pub async fn program(&self, person: usize, keys: &Path) -> Result<Sealer, Error> {
         let sealer = Sealer::new(self.people[person].clone(), keys);
         sealer.resolve(&self.subject).await?;
         Ok(sealer)
     }
 
-    pub async fn say(&self, sealer: &Sealer<SimPlatform>, text: &str) -> Result<(), Error> {
+    pub async fn say(&self, sealer: &Sealer, text: &str) -> Result<(), Error> {
         open_sealed(sealer, &self.subject).await?.send(text.to_owned()).await.map(drop)
     }
 
-    pub async fn read(&self, person: usize, sealer: &Sealer<SimPlatform>) -> Result<Vec<Read>, Error> {
+    pub async fn read(&self, person: usize, sealer: &Sealer) -> Result<Vec<Read>, Error> {
         let filter = self.subject.as_str().parse().expect("a subject is a filter");
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
         let mut items = self.people[person].subscribe(&filter, Start::Earliest, options).await?;

@@ -17,7 +17,6 @@ use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::grpc::SimPlatform;
 
 const INVARIANT: &str = "P7 members read what is meant for them";
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -81,7 +80,7 @@ async fn play(run: &Run, plan: &Plan, dir: &Path) -> Result<Vec<(bool, Vec<Read>
 }
 
 /// A client, and the directory with its keys.
-type Person<'a> = (&'a Client<SimPlatform>, &'a Path);
+type Person<'a> = (&'a Client, &'a Path);
 
 /// Plays the room that stores nothing.
 async fn talk((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings: bool) -> Result<Vec<Read>, Error> {
@@ -156,12 +155,12 @@ async fn come_later((alice, hers): Person<'_>, (bob, his): Person<'_>, keyrings:
 
 /// A subscription to a room, with the keys to read it.
 struct Ear {
-    subscription: Subscription<SimPlatform>,
-    opener: Opener<SimPlatform>,
+    subscription: Subscription,
+    opener: Opener,
 }
 
 impl Ear {
-    async fn open(client: &Client<SimPlatform>, subject: &Subject, keys: &Path) -> Result<Self, Error> {
+    async fn open(client: &Client, subject: &Subject, keys: &Path) -> Result<Self, Error> {
         let filter = subject.as_str().parse().expect("a subject is a filter");
         let opener = Opener::new(Sealer::new(client.clone(), keys));
         opener.expect(&filter).await?;

@@ -15,7 +15,6 @@ use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, scripted};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::random::Random;
 use crate::sim::runtime::SimRuntime;
 
@@ -151,7 +150,7 @@ impl Siblings<'_> {
     }
 
     /// Gives Carol a new device, and has Bob publish before that device has one-time keys. Returns its program.
-    async fn miss_a_key(&mut self, keys: &str, client: u64) -> Result<Sealer<SimPlatform>, Violation> {
+    async fn miss_a_key(&mut self, keys: &str, client: u64) -> Result<Sealer, Violation> {
         let Scene { run, dir, .. } = self.scene;
         let platform = run.platform(client);
         let owner = &self.scene.people[CAROL];
@@ -167,7 +166,7 @@ impl Siblings<'_> {
     }
 
     /// Starts a program of Carol that has missed the key of a session which has ended, and so asks Bob for it.
-    async fn ask_for_a_missed_key(&mut self, keys: &str, client: u64) -> Result<Sealer<SimPlatform>, Violation> {
+    async fn ask_for_a_missed_key(&mut self, keys: &str, client: u64) -> Result<Sealer, Violation> {
         let carol = self.miss_a_key(keys, client).await?;
         // Any change of the policy begins a new epoch.
         self.scene.people[ALICE].update_room_policy(&self.scene.subject, |policy| policy).await.map_err(failed)?;
@@ -185,7 +184,7 @@ impl Siblings<'_> {
     }
 
     /// Checks that Carol reads everything that Bob has published for her device.
-    async fn expect_all(&self, what: &'static str, carol: &Sealer<SimPlatform>) -> Result<(), Violation> {
+    async fn expect_all(&self, what: &'static str, carol: &Sealer) -> Result<(), Violation> {
         SimRuntime::sleep(A_WHILE).await;
         let mut found = self.read(CAROL, carol).await?;
         found.retain(|read| read.as_ref().is_ok_and(|text| text.starts_with("bob")));
@@ -195,11 +194,11 @@ impl Siblings<'_> {
         self.scene.expect(what, &found, &expected)
     }
 
-    async fn program(&self, person: usize, keys: &str) -> Result<Sealer<SimPlatform>, Violation> {
+    async fn program(&self, person: usize, keys: &str) -> Result<Sealer, Violation> {
         self.scene.program(person, &self.scene.dir.join(keys)).await.map_err(failed)
     }
 
-    async fn read(&self, person: usize, sealer: &Sealer<SimPlatform>) -> Result<Vec<Read>, Violation> {
+    async fn read(&self, person: usize, sealer: &Sealer) -> Result<Vec<Read>, Violation> {
         self.scene.read(person, sealer).await.map_err(failed)
     }
 }

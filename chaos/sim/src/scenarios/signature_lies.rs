@@ -24,7 +24,6 @@ use crate::clients::keyrings::create_encrypted;
 use crate::invariants::Violation;
 use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 
 const INVARIANT: &str = "P20, P21 a node's lies about signed rooms and invitations are detected";
@@ -62,7 +61,7 @@ async fn play(run: &Run, plan: &Plan) -> Played {
 }
 
 /// A client that has not signed in yet, and to which nodes lie.
-fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client<SimPlatform> {
+fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client {
     let load = run.load();
     let config = ClientConfig { cluster_id: Some(load.cluster), ..ClientConfig::new(load.addresses.clone()) };
     Client::unconnected(liar.platform(), config, identity)
@@ -72,10 +71,10 @@ fn lied_to(run: &Run, liar: &Liar, identity: Identity) -> Client<SimPlatform> {
 struct Scene<'a> {
     run: &'a Run,
     liar: Liar,
-    alice: Client<SimPlatform>,
+    alice: Client,
     /// Alice's device, on a connection without lies.
-    admin: Client<SimPlatform>,
-    bob: Client<SimPlatform>,
+    admin: Client,
+    bob: Client,
 }
 
 impl Scene<'_> {
@@ -216,7 +215,7 @@ impl Scene<'_> {
     async fn about_the_invitee(
         &self,
         room: &Subject,
-        inviter: &Sealer<SimPlatform>,
+        inviter: &Sealer,
         mallory: &Identity,
         nodes_token: &InvitationToken,
     ) -> Played {

@@ -12,11 +12,10 @@ use unibus_proto::v1::{
 };
 
 use super::keyring_lies::Failure;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 
 /// Plays the lies to `alice`, whose programs keep their keys in `dir`. `bob` is another user of the cluster.
-pub(super) async fn play(liar: &Liar, alice: &Client<SimPlatform>, bob: &Handle, dir: &Path) -> Result<(), Failure> {
+pub(super) async fn play(liar: &Liar, alice: &Client, bob: &Handle, dir: &Path) -> Result<(), Failure> {
     let program = || Sealer::new(alice.clone(), dir);
     let admin = || program().pinning_client();
     let show = |room: Room| {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use unibus_client::e2e::{Refusal, Sealer};
 use unibus_client::state::{Change, RoomState, StateError, StateKind, When};
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Platform, Received};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Received};
 use unibus_proto::position::Sequence;
 use unibus_proto::state::{DUE_HEADER, Place, SCHEDULE_HEADER, firing_headers};
 use unibus_proto::subject::Subject;
@@ -25,7 +25,6 @@ use unibus_proto::v1::{
 use super::keyring_lies::{Failure, Played, diskless, newest, say, sign_up, subject, text};
 use crate::clients::keyrings::create_encrypted;
 use crate::run::{Run, locked};
-use crate::sim::grpc::SimPlatform;
 use crate::sim::liar::Liar;
 use crate::sim::runtime::SimRuntime;
 
@@ -70,17 +69,17 @@ struct Scene<'a> {
     run: &'a Run,
     dir: &'a Path,
     liar: Liar,
-    alice: Client<SimPlatform>,
+    alice: Client,
     /// Alice's device, on a connection without lies.
-    admin: Client<SimPlatform>,
-    writer: Client<SimPlatform>,
-    outsider: Client<SimPlatform>,
+    admin: Client,
+    writer: Client,
+    outsider: Client,
     room: Subject,
     is_encrypted: bool,
 }
 
 /// The state of a room in a new program without a disk.
-async fn open<P: Platform>(client: &Client<P>, room: &Subject) -> Played<RoomState<P>> {
+async fn open(client: &Client, room: &Subject) -> Played<RoomState> {
     Ok(Box::pin(RoomState::open(diskless(client), room)).await?)
 }
 
@@ -100,7 +99,7 @@ fn with_header(message: &Received, name: &str, value: String) -> Received {
 
 impl Scene<'_> {
     /// Creates a room of the scene's kind with one more member.
-    async fn create(&self, owner: &Client<SimPlatform>, room: &Subject, member: &Client<SimPlatform>) -> Played {
+    async fn create(&self, owner: &Client, room: &Subject, member: &Client) -> Played {
         let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
         if self.is_encrypted {
             create_encrypted(owner, room, policy, true).await?;
@@ -133,13 +132,13 @@ impl Scene<'_> {
     }
 
     /// Writes a key in a new program, and returns it as nodes show it.
-    async fn written(&self, client: &Client<SimPlatform>, room: &Subject, key: &str) -> Played<StateEntry> {
+    async fn written(&self, client: &Client, room: &Subject, key: &str) -> Played<StateEntry> {
         open(client, room).await?.put(key, "a true value").await?;
         self.stored(room, StateKind::Key, key).await
     }
 
     /// Checks that a program refuses an entry that nodes show as its key `a`.
-    async fn refuses(&self, lie: &str, program: &RoomState<SimPlatform>, shown: StateEntry, reason: Refusal) -> Played {
+    async fn refuses(&self, lie: &str, program: &RoomState, shown: StateEntry, reason: Refusal) -> Played {
         self.liar.tell("GetState", move |answer: &mut GetStateResponse| answer.entry = Some(shown.clone()));
         let found = Box::pin(program.get("a")).await;
         self.found_out(lie, matches!(&found, Err(StateError::Unreadable(it)) if it.refusal == reason), &found)

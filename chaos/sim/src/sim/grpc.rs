@@ -139,13 +139,16 @@ impl SimPlatform {
     pub fn endpoint(&self) -> Endpoint {
         self.endpoint
     }
+
+    /// Returns a connection to `address`, which is opened by its first call.
+    pub fn channel(&self, address: &str) -> SimChannel {
+        SimChannel { platform: self.clone(), address: address.into(), connected: Arc::default() }
+    }
 }
 
 impl Platform for SimPlatform {
-    type Channel = SimChannel;
-
-    fn channel(&self, address: &str) -> SimChannel {
-        SimChannel { platform: self.clone(), address: address.into(), connected: Arc::default() }
+    fn connection(&self, address: &str) -> unibus_client::Connection {
+        unibus_client::Connection::new(self.channel(address))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

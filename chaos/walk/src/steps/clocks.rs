@@ -14,7 +14,6 @@ use super::rooms::settings;
 use crate::route::{ClockFault, Fault, Keeping, Protection, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::{Bus, World};
 
@@ -65,7 +64,7 @@ struct TimerRoom {
     bus: Bus,
     subject: Subject,
     shard: GroupId,
-    state: RoomState<Wire>,
+    state: RoomState,
 }
 
 impl TimerRoom {
@@ -125,7 +124,7 @@ async fn retry<T>(call: impl AsyncFn() -> Result<T, StateError>) -> Checked<T> {
 }
 
 /// Puts a key that expires after `duration`, and a message that is delayed by as much.
-async fn put_key_and_delay(state: &RoomState<Wire>, duration: Duration) -> [Result<Written, StateError>; 2] {
+async fn put_key_and_delay(state: &RoomState, duration: Duration) -> [Result<Written, StateError>; 2] {
     let key = state.put("key", "value").ttl(duration);
     let delay = state.schedule("delay", When::after(duration), "delayed");
     let (key, delay) = join(key.into_future(), delay.into_future()).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use unibus_client::e2e::InvitationTerms;
-use unibus_client::{Ending, Error, Platform};
+use unibus_client::{Ending, Error};
 use unibus_proto::files::{Identity, InvitationToken};
 use unibus_proto::id::{Handle, NodeId, RequestId};
 use unibus_proto::principal::Principal;

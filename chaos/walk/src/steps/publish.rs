@@ -14,7 +14,6 @@ use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of, file_parts};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::world::World;
 
 /// The time by which a delayed message may be late in a healthy cluster.
@@ -122,7 +121,7 @@ impl World {
     /// Sends and records a batch, and returns its first error.
     async fn send(
         &mut self,
-        publisher: &RoomPublisher<Wire>,
+        publisher: &RoomPublisher,
         user: User,
         place: Place,
         batch: Batch,

@@ -16,7 +16,6 @@ use crate::coverage::api;
 use crate::route::User;
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::{Bus, Journal, World};
 
@@ -29,7 +28,7 @@ const SECOND: Duration = Duration::from_secs(1);
 type Answer = BoxFuture<'static, Result<String, Infallible>>;
 
 /// Returns a handler that answers in upper case after `work`.
-fn handler(journal: Arc<Mutex<Journal>>, work: Duration) -> impl FnMut(Request<Wire>) -> Answer + Send {
+fn handler(journal: Arc<Mutex<Journal>>, work: Duration) -> impl FnMut(Request) -> Answer + Send {
     move |request| {
         let question = String::from_utf8_lossy(&request.message.body).into_owned();
         journal.lock().handled.push(question.clone());

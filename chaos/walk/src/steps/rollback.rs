@@ -10,7 +10,6 @@ use super::rooms::settings;
 use crate::route::{DiskCopy, Keeping, Protection, User};
 use crate::site::sleep;
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::{Bus, World};
 
@@ -36,7 +35,7 @@ async fn publish(bus: &Bus, room: &str, bodies: &[&'static str]) -> Checked {
 }
 
 /// Checks that a subscription delivers the cut, if one is expected, and then `bodies`. Returns the last message.
-async fn expect_messages(messages: &mut Messages<Wire>, cut: Option<u64>, bodies: &[&str]) -> Checked<ReadMessage> {
+async fn expect_messages(messages: &mut Messages, cut: Option<u64>, bodies: &[&str]) -> Checked<ReadMessage> {
     let describe_cut = |sequence: u64| format!("a cut at {sequence}");
     let mut expected: Vec<_> = cut.map(describe_cut).into_iter().collect();
     expected.extend(bodies.iter().map(|body| body.to_string()));
@@ -61,7 +60,7 @@ async fn expect_messages(messages: &mut Messages<Wire>, cut: Option<u64>, bodies
     }
 }
 
-async fn expect_snapshot(watch: &mut Watch<Wire>, keys: &[&str]) -> Checked {
+async fn expect_snapshot(watch: &mut Watch, keys: &[&str]) -> Checked {
     let change = Box::pin(watch.next()).await?;
     let is_right = match &change {
         Change::Snapshot(snapshot) => snapshot.entries.iter().map(|entry| entry.name.as_str()).eq(keys.iter().copied()),
@@ -71,7 +70,7 @@ async fn expect_snapshot(watch: &mut Watch<Wire>, keys: &[&str]) -> Checked {
     Ok(())
 }
 
-async fn expect_put(watch: &mut Watch<Wire>, key: &str) -> Checked {
+async fn expect_put(watch: &mut Watch, key: &str) -> Checked {
     let change = Box::pin(watch.next()).await?;
     let is_right = matches!(&change, Change::Put(entry) if entry.name == key);
     ensure!(Kept, is_right, "a watch shows {change:?}, expected the put of {key:?}");

@@ -8,7 +8,6 @@ use unibus_proto::v1::DeviceKind;
 use crate::coverage::api;
 use crate::route::{Batch, Health, Place, User};
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::World;
 
@@ -19,7 +18,7 @@ impl World {
         self.adopt(user, identity)
     }
 
-    fn keeper(&self, user: User) -> Checked<Keeper<Wire>> {
+    fn keeper(&self, user: User) -> Checked<Keeper> {
         self.ask(user, Wish::AddDevice);
         Ok(Keeper::new(self.site.container(user.name(), self.identities[&user].clone()))?)
     }

@@ -10,7 +10,6 @@ use unibus_client::state::{Change, RoomState, StateError};
 use crate::coverage::api;
 use crate::route::{Place, Protection, Role, User};
 use crate::verdict::{Checked, ensure};
-use crate::wire::Wire;
 use crate::witness::Wish;
 use crate::world::World;
 
@@ -24,7 +23,7 @@ const ORPHAN_PAUSE: Duration = Duration::from_secs(LOCK_TTL.as_secs() + 2);
 
 impl World {
     /// The state of a room, which a program opens once.
-    pub async fn state(&mut self, user: User, place: Place) -> Result<RoomState<Wire>, Error> {
+    pub async fn state(&mut self, user: User, place: Place) -> Result<RoomState, Error> {
         self.ask(user, Wish::Write(place.name().into()));
         let id = self.model.room(place).id;
         if let Some(state) = self.program(user).states.get(&(place, id)) {

@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tower::Service;
-use unibus_client::{BoxError, Platform};
+use unibus_client::{BoxError, Connection, Platform};
 use unibus_proto::progress;
 use unibus_sim::sim::grpc::{SimChannel, SimPlatform};
 
@@ -40,10 +40,8 @@ pub struct Wire {
 }
 
 impl Platform for Wire {
-    type Channel = Connection;
-
-    fn channel(&self, address: &str) -> Connection {
-        Connection { node: self.network.channel(address), wire: self.clone() }
+    fn connection(&self, address: &str) -> Connection {
+        Connection::new(Relay { node: self.network.channel(address), wire: self.clone() })
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
@@ -72,12 +70,12 @@ impl Platform for Wire {
 }
 
 #[derive(Clone)]
-pub struct Connection {
+struct Relay {
     node: SimChannel,
     wire: Wire,
 }
 
-impl Service<Request<Body>> for Connection {
+impl Service<Request<Body>> for Relay {
     type Response = Response<Body>;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Response<Body>, BoxError>>;
@@ -91,7 +89,7 @@ impl Service<Request<Body>> for Connection {
     }
 }
 
-impl Connection {
+impl Relay {
     async fn relay(mut self, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let Wire { network, sender, witness, liar } = self.wire;
         let program = network.endpoint();

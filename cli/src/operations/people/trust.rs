@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use unibus_client::e2e::{Sealer, Trust};
-use unibus_client::{Client, ErrorCode, TokioPlatform, Unibus};
+use unibus_client::{Client, ErrorCode, Unibus};
 use unibus_proto::files::{PUBLIC_MODE, rewrite, trust_path};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -76,7 +76,7 @@ pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<
 }
 
 /// Returns whether the cluster contradicts what the trust file of `keys` pins about these rooms or their members.
-async fn is_contradicted(keys: &Sealer<TokioPlatform>, subjects: &[Subject]) -> Result<bool> {
+async fn is_contradicted(keys: &Sealer, subjects: &[Subject]) -> Result<bool> {
     match Box::pin(keys.export_trust_of(subjects)).await {
         Err(error) if error.is_transient() => Err(error).during(STEP),
         exported => Ok(exported.is_err_and(|error| error.code == ErrorCode::Corrupt)),

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::internal::{self, CheckedFuture};
-use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, RoomPublisher, TokioPlatform};
+use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, RoomPublisher};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
@@ -133,10 +133,7 @@ pub fn line_too_long_error(line: u64, size: u64, stored: &str, again: CommandLin
 
 /// Sets up deduplication for `publisher`. It continues the earlier `pub` command that `input` names, if any, and
 /// otherwise lets a later command resume this one.
-fn configure_producer(
-    publisher: PublisherBuilder<TokioPlatform>,
-    input: &PublishOptions,
-) -> PublisherBuilder<TokioPlatform> {
+fn configure_producer(publisher: PublisherBuilder, input: &PublishOptions) -> PublisherBuilder {
     // The user has typed each header, so none is forwarded by accident.
     let publisher = internal::keep_protocol_headers(publisher);
     let publisher = if let Some(ttl) = input.ttl { publisher.ttl(ttl) } else { publisher };

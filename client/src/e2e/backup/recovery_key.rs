@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 
 use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
 use crate::e2e::messages::inbound::InboundSession;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::{SharedPlatform, random};
 
 const KEY_DERIVATION_CONTEXT: &[u8] = b"unibus/backup/v1";
 const KEY_CHECK_LABEL: &[u8] = b"unibus/backup/v1/check";
@@ -97,7 +97,7 @@ impl FromStr for RecoveryKey {
 
 impl RecoveryKey {
     /// Generates a key from the platform's randomness.
-    pub fn generate(platform: &impl Platform) -> Self {
+    pub(crate) fn generate(platform: &SharedPlatform) -> Self {
         Self(Zeroizing::new(random(platform)))
     }
 

@@ -13,7 +13,7 @@ use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{Ending, Error, ErrorCode};
 
 const BACKUP_RECORD_NAME: &str = "backup";
@@ -96,10 +96,7 @@ pub struct Restored {
 }
 
 /// Queues the session in the record `record_name` for the key backup. Does nothing if this device has no backup.
-pub(in crate::e2e) fn queue_for_backup<P: Platform>(
-    records: &mut Records<'_, P>,
-    record_name: &str,
-) -> Result<(), Error> {
+pub(in crate::e2e) fn queue_for_backup(records: &mut Records<'_>, record_name: &str) -> Result<(), Error> {
     if let Some(mut kept) = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
         kept.missing.push(record_name.into());
         records.put(BACKUP_RECORD_NAME, &kept);
@@ -107,13 +104,13 @@ pub(in crate::e2e) fn queue_for_backup<P: Platform>(
     Ok(())
 }
 
-fn is_backed_up<P: Platform>(records: &Records<'_, P>, keyring: &Keyring, version: u64) -> Result<bool, Error> {
+fn is_backed_up(records: &Records<'_>, keyring: &Keyring, version: u64) -> Result<bool, Error> {
     Ok(records.get::<BackedUpKeyring>(&keyring_record_name(&keyring.id()))?.is_some_and(|kept| kept.version == version))
 }
 
 /// Saves the secret of a restored keyring, and returns whether the store lacked it.
-fn save_restored_keyring<P: Platform>(
-    records: &mut Records<'_, P>,
+fn save_restored_keyring(
+    records: &mut Records<'_>,
     sealed: &BackedUpKey,
     version: u64,
     secret: &KeyringSecret,
@@ -124,7 +121,7 @@ fn save_restored_keyring<P: Platform>(
     Ok(is_new)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Fetches the user's key backup and verifies the user's signature on it. Returns the backup's description, its
     /// first page of keys, and a flag that is true if the backup was made under a user key that has since been
     /// replaced.
@@ -304,7 +301,7 @@ impl<P: Platform> Sealer<P> {
     /// Adds a keyring to the key backup, if this device has one. A failure is only logged, and [`backup`](Self::backup)
     /// then counts the keyring as missing.
     pub(in crate::e2e) async fn back_up_keyring(&self, keyring: &Keyring) {
-        let lacking = |records: &Records<'_, P>| match records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
+        let lacking = |records: &Records<'_>| match records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
             Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
             _ => Ok(None),
         };
@@ -345,7 +342,7 @@ impl<P: Platform> Sealer<P> {
             self.read(|records| self.next_upload_batch(records)).await?
         {
             let failed = self.add_to_backup(version, keys).await.err();
-            let note_result = |records: &mut Records<'_, P>| {
+            let note_result = |records: &mut Records<'_>| {
                 let Some(mut kept) =
                     records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?.filter(|kept| kept.version == version)
                 else {
@@ -367,7 +364,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Encrypts the next batch of session keys that the backup lacks. Returns `None` if there are none.
-    fn next_upload_batch(&self, records: &Records<'_, P>) -> Result<Option<UploadBatch>, Error> {
+    fn next_upload_batch(&self, records: &Records<'_>) -> Result<Option<UploadBatch>, Error> {
         let Some(kept) = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?.filter(|kept| !kept.missing.is_empty())
         else {
             return Ok(None);

@@ -11,7 +11,6 @@ use unibus_proto::v1::{RoomMember, StateEntry};
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::{Refusal, SavedKeys};
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Describes the room whose messages are being decrypted from a backup of the cluster.
@@ -29,7 +28,7 @@ impl SealerState {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns a [fork](Self::fork) of this sealer, which shares its key store, and also looks for decryption keys in
     /// `keys`, read from a backup of the cluster.
     pub(crate) fn with_saved_keys(&self, keys: Arc<SavedKeys>) -> Self {

@@ -18,7 +18,6 @@ use crate::e2e::letters::recipients::ReportedMember;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::trust::roster::Roster;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The maximum number of attempts to get a consistent view of a room's signed membership history and its members'
@@ -62,7 +61,7 @@ fn reader_key_of_invitation(
     })
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Updates a room's roster in `state`, verifies the devices of its members, and returns them as the room's
     /// audience.
     pub(in crate::e2e) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {

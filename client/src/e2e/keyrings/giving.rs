@@ -13,7 +13,6 @@ use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::rpc::rooms::is_guest_in;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The result of sharing this device's keyrings with another device of the same user.
@@ -87,7 +86,7 @@ fn is_and_was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_k
     roster.member_key_after(user, event).is_some_and(|key| earlier_key || key == current)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Fetches the next page of keyrings, and returns those that this device can open. Returns `None` after the last
     /// page.
     pub(in crate::e2e) async fn fetch_next_keyrings(

@@ -16,7 +16,7 @@ use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::messages::run::{RUN_MESSAGES_MIN, seal_run_messages};
 use crate::e2e::messages::seen::SessionPlace;
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{Error, Message};
 
 /// The maximum number of messages in one in-memory session. Readers remember each message to detect replays, and can
@@ -45,7 +45,7 @@ pub(crate) struct KeyringSession {
     sealed_count: u32,
 }
 
-impl<P: Platform> RoomSealer<P> {
+impl RoomSealer {
     /// Begins an encryption session that is kept only in memory, and whose key is encrypted with this device's keyring
     /// for the room. Returns `None` if the room has no keyrings.
     pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {

@@ -14,7 +14,7 @@ use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::pins::room_pin_record_name;
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
-use crate::{Error, ErrorCode, Platform};
+use crate::{Error, ErrorCode};
 
 /// A room that the nodes report under a subject at which this device remembers a different room.
 #[doc(hidden)]
@@ -35,7 +35,7 @@ fn successor_gets_keyring(roster: &Roster, from: &Handle, event: &[u8; 32]) -> b
     roster.was_member_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns whether the consumers of the user `from` may have unfinished jobs that the user `to` could not decrypt
     /// after taking over from `from`. An example is a job from before `from` became a member. The answer is not
     /// verified, so use it only to ask a person, and never to [share keys](Self::share_all_history) automatically.

@@ -15,7 +15,6 @@ use crate::e2e::Refusal;
 use crate::e2e::messages::reading::session_cache_key;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
-use crate::transport::platform::Platform;
 use crate::{Error, Received, RoomKey};
 
 /// The maximum number of keyrings that a reader caches. The same limit applies to the keyrings that it failed to open.
@@ -80,7 +79,7 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
     map.insert(id, value);
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Loads the session of a message by decrypting its ticket (the session key, encrypted with a keyring). Returns the
     /// refusal if that is not possible.
     pub(in crate::e2e) async fn load_session_from_ticket(

@@ -17,7 +17,6 @@ use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::ended::load_ended_keys;
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The maximum number of rooms for which a program caches the keyring that it publishes with. After an eviction, the
@@ -57,7 +56,7 @@ impl WritingKeyring {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns this program's cached keyring for writing in a room.
     fn cached_writing_keyring(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
         self.shared.writing_keyrings.lock().get(&room).cloned()

@@ -16,7 +16,6 @@ use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier
@@ -45,8 +44,8 @@ fn proof_record_name(session_id: &[u8]) -> String {
 
 /// Saves the proof of which device owns a session: the session's certificate and the sender's signed public keys. The
 /// proof is passed on with the session key when the room's history is later shared with a new member.
-pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
-    records: &mut Records<'_, P>,
+pub(in crate::e2e) fn save_ownership_proof(
+    records: &mut Records<'_>,
     session_id: &[u8],
     letter: &DeviceLetter,
     key: &SessionKey,
@@ -58,7 +57,7 @@ pub(in crate::e2e) fn save_ownership_proof<P: Platform>(
 
 /// Records that another member has offered this device the keys of a room's earlier messages. The keys are downloaded
 /// after the device's mailbox has been read.
-pub(in crate::e2e) fn save_history_announcement<P: Platform>(records: &mut Records<'_, P>, history: &RoomHistory) {
+pub(in crate::e2e) fn save_history_announcement(records: &mut Records<'_>, history: &RoomHistory) {
     let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
     records.put(&format!("{RECORD_PREFIX}{}", Hex(&hash)), &to_base64(history));
 }
@@ -73,7 +72,7 @@ fn from_base64<M: prost::Message + Default>(text: &str) -> M {
     bytes.and_then(|bytes| M::decode(&*bytes).ok()).unwrap_or_default()
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
     /// device has them. `None` if the room does not share its history.
     #[doc(hidden)]
@@ -236,7 +235,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Saves a key from a shared history if its owner's device has certified it. The certificate is saved too, so that
     /// the key can be shared again.
-    fn save_shared_key(&self, records: &mut Records<'_, P>, key: &SharedKey) -> Result<(), Error> {
+    fn save_shared_key(&self, records: &mut Records<'_>, key: &SharedKey) -> Result<(), Error> {
         let Some((id, opening)) = InboundSession::from_shared_key(key, self.client.cluster_id()) else { return Ok(()) };
         if save_inbound_session(records, &id, opening)? {
             room_keys::queue_for_backup(records, &InboundSession::record_name(&id))?;
@@ -247,11 +246,7 @@ impl<P: Platform> Sealer<P> {
 }
 
 /// Returns the keys of a room's sessions that may be shared as history, each with the proof of its owner.
-fn collect_shareable_keys<P: Platform>(
-    records: &Records<'_, P>,
-    room: RoomId,
-    roster: &Roster,
-) -> Result<SharedKeys, Error> {
+fn collect_shareable_keys(records: &Records<'_>, room: RoomId, roster: &Roster) -> Result<SharedKeys, Error> {
     let mut keys = SharedKeys::default();
     for place in records.names(InboundSession::RECORD_PREFIX)? {
         let opening = records.get::<InboundSession>(&place)?;
@@ -266,7 +261,7 @@ fn collect_shareable_keys<P: Platform>(
 }
 
 /// Returns whether the key store has any inbound session of `room`.
-fn has_sessions<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<bool, Error> {
+fn has_sessions(records: &Records<'_>, room: RoomId) -> Result<bool, Error> {
     for place in records.names(InboundSession::RECORD_PREFIX)? {
         if records.get::<InboundSession>(&place)?.is_some_and(|opening| opening.is_of(room)) {
             return Ok(true);

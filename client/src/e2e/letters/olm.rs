@@ -16,7 +16,6 @@ use vodozemac::olm::{Account, AccountPickle, InboundCreationResult, OlmMessage, 
 
 use super::sessions::OlmSessions;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The number of one-time keys that the nodes should hold for this device. More are made once fewer than
@@ -88,7 +87,7 @@ struct AccountRecord {
 
 impl OlmAccount {
     /// Loads this device's account, or creates one with the keys of its identity.
-    pub fn load<P: Platform>(records: &Records<'_, P>, identity: &Identity) -> Result<Self, Error> {
+    pub fn load(records: &Records<'_>, identity: &Identity) -> Result<Self, Error> {
         Ok(match records.get(ACCOUNT_RECORD_NAME)? {
             Some(AccountRecord { account, read, replaces }) => {
                 Self { account: Account::from_pickle(account), read, replaces }
@@ -139,7 +138,7 @@ impl OlmAccount {
     }
 
     /// Writes the account and its mailbox position to the key store. They are durable once `records` is committed.
-    pub fn save<P: Platform>(&self, records: &mut Records<'_, P>) {
+    pub fn save(&self, records: &mut Records<'_>) {
         records.put(
             ACCOUNT_RECORD_NAME,
             &AccountRecord { account: self.account.pickle(), read: self.read, replaces: self.replaces },
@@ -196,9 +195,9 @@ impl OlmAccount {
 
     /// Encrypts a letter for the device `to`, given as its id and its Curve25519 key. Returns `None` if the Olm session
     /// that `route` selects does not exist.
-    pub fn seal<P: Platform>(
+    pub fn seal(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         to: (DeviceId, &[u8]),
         route: OlmRoute<'_>,
         letter: &DeviceLetter,
@@ -230,9 +229,9 @@ impl OlmAccount {
 
     /// Decrypts a device-to-device message (a letter), and checks its sender and recipient. Returns `None`, and the
     /// letter is dropped, if it is not for this device or its sender cannot be verified.
-    pub fn open<P: Platform>(
+    pub fn open(
         &mut self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         identity: &Identity,
         cluster: ClusterId,
         mail: &Mail,
@@ -268,9 +267,9 @@ impl OlmAccount {
     ///
     /// Used one-time keys are kept for a while, because nodes whose disks were rolled back hand them out again. A thief
     /// of the key store gains little by them, since it also holds the keys that the letters carried.
-    fn begin_inbound_session<P: Platform>(
+    fn begin_inbound_session(
         &mut self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         identity: &Identity,
         first: &PreKeyMessage,
     ) -> Result<Option<InboundCreationResult>, Error> {

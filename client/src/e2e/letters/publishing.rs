@@ -25,7 +25,6 @@ use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::Platform;
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// The maximum number of messages that are encrypted per commit of the key store.
@@ -113,7 +112,7 @@ impl PublishAttempt<'_> {
     }
 }
 
-impl<P: Platform> RoomSealer<P> {
+impl RoomSealer {
     /// Encrypts and publishes messages in order, and sends their session key to the reading devices in device-to-device
     /// messages (letters). Sets `acks[i]` once `messages[i]` is stored. If members leave meanwhile, the messages that
     /// were not stored yet are encrypted again for the remaining members. If the room switches to keyrings,
@@ -128,7 +127,7 @@ impl<P: Platform> RoomSealer<P> {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     async fn publish_with_letters(
         &self,
         window: &dyn SendWindow,
@@ -239,7 +238,7 @@ impl<P: Platform> Sealer<P> {
     fn seal_with_checked_session(
         &self,
         state: &mut SealerState,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         attempt: &mut PublishAttempt<'_>,
     ) -> Result<(), Error> {
         let room = attempt.room;
@@ -273,7 +272,7 @@ impl<P: Platform> Sealer<P> {
         let reader_devices: BTreeSet<String> = recipients.iter().map(|it| it.device.to_string()).collect();
         let one_time_keys = self.claim_keys_for_new_sessions(&recipients).await?;
 
-        let seal = |records: &mut Records<'_, P>| {
+        let seal = |records: &mut Records<'_>| {
             let usable = self.load_usable_session(records, &state.rosters[&room], room, &reader_devices)?;
             // A program that began a session meanwhile may know of a later removal.
             let has_all_readers = usable.as_ref().is_some_and(|sealing| {
@@ -308,7 +307,7 @@ impl<P: Platform> Sealer<P> {
     /// key.
     fn load_usable_session(
         &self,
-        records: &Records<'_, P>,
+        records: &Records<'_>,
         roster: &Roster,
         room: RoomId,
         reader_devices: &BTreeSet<String>,
@@ -324,7 +323,7 @@ impl<P: Platform> Sealer<P> {
     fn seal_next_batch(
         &self,
         state: &mut SealerState,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         sealing: &mut OutboundSession,
         attempt: &mut PublishAttempt<'_>,
     ) {
@@ -360,7 +359,7 @@ impl<P: Platform> Sealer<P> {
     fn begin_stored_session(
         &self,
         state: &mut SealerState,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         room: RoomId,
     ) -> Result<OutboundSession, Error> {
         let identity = self.client.identity();
@@ -382,7 +381,7 @@ impl<P: Platform> Sealer<P> {
     }
 }
 
-fn load_outbound_session_id<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Vec<u8>>, Error> {
+fn load_outbound_session_id(records: &Records<'_>, room: RoomId) -> Result<Option<Vec<u8>>, Error> {
     Ok(records.get::<OutboundSession>(&OutboundSession::record_name(room))?.map(|sealing| sealing.id()))
 }
 

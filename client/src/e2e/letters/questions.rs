@@ -23,7 +23,6 @@ use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::{Roster, roster_sequence_of};
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received, Situation};
 
 /// Pause before the same key is requested again.
@@ -69,8 +68,8 @@ struct KeyRequestAnswer {
 
 /// Saves key requests that arrived in letters, for [`Sealer::answer_key_requests`]. Drops malformed requests, and those
 /// above the limit.
-pub(in crate::e2e) fn save_key_requests<P: Platform>(
-    records: &mut Records<'_, P>,
+pub(in crate::e2e) fn save_key_requests(
+    records: &mut Records<'_>,
     requests: Vec<(DeviceName, KeyRequest)>,
 ) -> Result<(), Error> {
     let space = PENDING_KEY_REQUESTS_MAX.saturating_sub(records.names(RECORD_PREFIX)?.len());
@@ -86,7 +85,7 @@ pub(in crate::e2e) fn save_key_requests<P: Platform>(
 }
 
 /// Returns whether the key store has unanswered key requests.
-pub(in crate::e2e) fn has_pending_key_requests<P: Platform>(records: &Records<'_, P>) -> Result<bool, Error> {
+pub(in crate::e2e) fn has_pending_key_requests(records: &Records<'_>) -> Result<bool, Error> {
     Ok(!records.names(RECORD_PREFIX)?.is_empty())
 }
 
@@ -106,10 +105,7 @@ fn sent_request_record_name(session_id: &[u8]) -> String {
 }
 
 /// Returns the saved key requests that are due for an answer, each with the name of its record.
-fn load_due_key_requests<P: Platform>(
-    records: &Records<'_, P>,
-    now_ms: u64,
-) -> Result<Vec<(String, PendingKeyRequest)>, Error> {
+fn load_due_key_requests(records: &Records<'_>, now_ms: u64) -> Result<Vec<(String, PendingKeyRequest)>, Error> {
     let mut due = Vec::new();
     for place in records.names(RECORD_PREFIX)? {
         let question = records.get::<PendingKeyRequest>(&place)?;
@@ -120,7 +116,7 @@ fn load_due_key_requests<P: Platform>(
     Ok(due)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns the refusal for a message whose session key is missing. If this device should have the key and has not
     /// asked recently, also sends a key request to the message's sender.
     pub(in crate::e2e) async fn request_missing_key(
@@ -187,7 +183,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Records that a requested key was refused, provided that the refusal comes from the device that was asked.
     pub(in crate::e2e) fn record_withheld_key(
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         from: Option<&DeviceName>,
         answer: &KeyWithheld,
     ) -> Result<(), Error> {
@@ -258,7 +254,7 @@ impl<P: Platform> Sealer<P> {
     /// first message that the device may read.
     fn seal_key_request_answer(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         roster: &Roster,
         to: &Recipient,
         session_id: &[u8],
@@ -301,11 +297,7 @@ impl<P: Platform> Sealer<P> {
 }
 
 /// Records that the letter with a requested session key is stored in the mailbox of the device `to`.
-fn record_key_delivered<P: Platform>(
-    records: &mut Records<'_, P>,
-    to: &Recipient,
-    session_id: &[u8],
-) -> Result<(), Error> {
+fn record_key_delivered(records: &mut Records<'_>, to: &Recipient, session_id: &[u8]) -> Result<(), Error> {
     let place = KeyRecipients::record_name(session_id);
     let device = to.device.to_string();
     if let Some(mut given) = records.get::<KeyRecipients>(&place)?
@@ -319,11 +311,7 @@ fn record_key_delivered<P: Platform>(
 
 /// Ends the room's current outbound session if a device asks for a key that it was already sent. That device may have
 /// lost its keys, and could then read later messages only under a new session.
-fn end_session_if_key_was_lost<P: Platform>(
-    records: &mut Records<'_, P>,
-    asker: &Recipient,
-    session_id: &[u8],
-) -> Result<(), Error> {
+fn end_session_if_key_was_lost(records: &mut Records<'_>, asker: &Recipient, session_id: &[u8]) -> Result<(), Error> {
     let was_sent = |given: &KeyRecipients| given.to.contains_key(&asker.device.to_string());
     let has_lost_keys =
         records.get::<KeyRecipients>(&KeyRecipients::record_name(session_id))?.is_some_and(|given| was_sent(&given));

@@ -9,7 +9,6 @@ use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::trust::roster::Roster;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// A room member's device, to which this device sends the room's session keys in encrypted device-to-device messages
@@ -55,7 +54,7 @@ impl Recipient {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Updates a room's roster, and returns the verified active devices of its members.
     pub(in crate::e2e) async fn fetch_recipients(
         &self,

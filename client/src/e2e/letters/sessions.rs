@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use unibus_proto::id::DeviceId;
 use vodozemac::olm::{OlmMessage, Session, SessionPickle};
 
+use crate::Error;
 use crate::e2e::store::Records;
-use crate::{Error, Platform};
 
 /// The number of Olm sessions that are kept for each other device, counting from the newest. In addition, up to this
 /// many of the newest Olm sessions that have carried a room's session key are kept.
@@ -33,7 +33,7 @@ pub(super) struct OlmSessions {
 }
 
 impl OlmSessions {
-    pub fn load<P: Platform>(records: &Records<'_, P>, device: DeviceId) -> Result<Self, Error> {
+    pub fn load(records: &Records<'_>, device: DeviceId) -> Result<Self, Error> {
         let load = |prefix: &str| {
             let pickles: Vec<SessionPickle> = records.get(&format!("{prefix}{device}"))?.unwrap_or_default();
             Ok::<_, Error>(pickles.into_iter().map(Session::from_pickle).collect())
@@ -43,7 +43,7 @@ impl OlmSessions {
     }
 
     /// Saves the sessions, and drops the oldest ones above the limit.
-    pub fn save<P: Platform>(self, records: &mut Records<'_, P>) {
+    pub fn save(self, records: &mut Records<'_>) {
         let device = self.device;
         for (prefix, sessions) in [(LIVE_RECORD_PREFIX, &self.live), (RETIRED_RECORD_PREFIX, &self.retired)] {
             let first_recent = sessions.len().saturating_sub(SESSIONS_PER_DEVICE_MAX);
@@ -83,14 +83,14 @@ impl OlmSessions {
 }
 
 /// Returns the devices with which this device has an Olm session that can encrypt.
-pub(super) fn devices_with_session<P: Platform>(records: &Records<'_, P>) -> Result<BTreeSet<DeviceId>, Error> {
+pub(super) fn devices_with_session(records: &Records<'_>) -> Result<BTreeSet<DeviceId>, Error> {
     let names = records.names(LIVE_RECORD_PREFIX)?;
     Ok(names.iter().filter_map(|name| name.strip_prefix(LIVE_RECORD_PREFIX)?.parse().ok()).collect())
 }
 
 /// Marks all Olm sessions as decrypt-only (retired). They are not deleted, because other devices resend a lost key in
 /// the Olm session that first carried it.
-pub(super) fn retire_all_sessions<P: Platform>(records: &mut Records<'_, P>) -> Result<(), Error> {
+pub(super) fn retire_all_sessions(records: &mut Records<'_>) -> Result<(), Error> {
     for device in devices_with_session(records)? {
         let mut sessions = OlmSessions::load(records, device)?;
         sessions.retired.append(&mut sessions.live);

@@ -12,7 +12,6 @@ use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The maximum number of devices that are sent a key in one request. Other publishers wait while a node handles the
@@ -30,7 +29,7 @@ pub(in crate::e2e) struct KeyLetters {
     mail: Vec<OutgoingMail>,
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Creates a device-to-device message (a letter) from this device to `to`. The caller fills in the content.
     pub(in crate::e2e) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
         let identity = self.client.identity();
@@ -54,7 +53,7 @@ impl<P: Platform> Sealer<P> {
         in_new_session: bool,
     ) -> Result<bool, Error> {
         let key = if in_new_session { self.claim_one_time_keys(&[to]).await?.remove(&to.device) } else { None };
-        let seal = |records: &mut Records<'_, P>| {
+        let seal = |records: &mut Records<'_>| {
             let olm = OlmAccount::load(records, self.client.identity())?;
             self.seal_letter(records, &olm, to, OlmRoute::new_or_newest_session(key.as_deref()), content)
         };
@@ -67,7 +66,7 @@ impl<P: Platform> Sealer<P> {
     /// use the same encryption key twice.
     pub(super) fn seal_letter(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         olm: &OlmAccount,
         to: &Recipient,
         route: OlmRoute<'_>,
@@ -101,7 +100,7 @@ impl<P: Platform> Sealer<P> {
     /// have the key from now on.
     pub(in crate::e2e) fn seal_letters(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         sealing: &mut OutboundSession,
         recipients: &[Recipient],
         one_time_keys: &OneTimeKeys,
@@ -209,8 +208,8 @@ impl<P: Platform> Sealer<P> {
 
 /// Exports the key of one of this device's own sessions, so that it decrypts the messages from the earlier index `from`
 /// on. Returns `None` if this key store has not kept the session's decryption key.
-fn export_key_from_index<P: Platform>(
-    records: &Records<'_, P>,
+fn export_key_from_index(
+    records: &Records<'_>,
     sealing: &OutboundSession,
     from: u32,
 ) -> Result<Option<SessionKey>, Error> {

@@ -13,7 +13,6 @@ use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{ClientEvent, Error, ErrorCode};
 
 /// The interval at which a publisher checks its mailbox for key requests.
@@ -45,7 +44,7 @@ enum KeyGenerationResult {
     ChangedConcurrently,
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Publishes one-time keys, so that this device can be sent keys in letters, even while it is offline. Does nothing
     /// unless the key store is [on disk](Self::is_lasting).
     #[doc(hidden)]
@@ -173,7 +172,7 @@ impl<P: Platform> Sealer<P> {
     /// from before `pool` was fetched, in order to detect concurrent changes.
     fn generate_one_time_keys(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         before: &KeySummary,
         pool: &PublishKeysResponse,
         evidence: &RollbackEvidence,
@@ -220,7 +219,7 @@ impl<P: Platform> Sealer<P> {
 
     /// Retires all Olm sessions and outbound Megolm sessions, because a copy of the key store may have advanced their
     /// ratchets. Using an old ratchet would encrypt two messages with the same key. Everything that decrypts is kept.
-    fn retire_ratchets(&self, records: &mut Records<'_, P>) -> Result<(), Error> {
+    fn retire_ratchets(&self, records: &mut Records<'_>) -> Result<(), Error> {
         sessions::retire_all_sessions(records)?;
         for place in records.names(OutboundSession::RECORD_PREFIX)? {
             records.remove(&place);

@@ -14,7 +14,6 @@ use super::inbound::{Decrypted, SessionCopy};
 use super::reading::session_cache_key;
 use crate::Received;
 use crate::e2e::sealer::Sealer;
-use crate::transport::platform::Platform;
 
 /// The minimum number of messages per thread. Decrypting fewer is faster than starting another thread.
 const MESSAGES_PER_THREAD_MIN: usize = 16;
@@ -54,7 +53,7 @@ impl CiphertextQueue {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Decrypts messages on several cores and caches the results for [`open`](Self::open), which still makes all
     /// checks. Messages whose keys are not loaded, and those that fail to decrypt, are left to `open`.
     #[doc(hidden)]

@@ -6,7 +6,7 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use unibus_proto::v1::SealedContent;
 
 use super::hash::hash_parts;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::{SharedPlatform, random};
 
 /// The size in bytes from which a body is encrypted with a separate key, and attached to the Megolm ciphertext. A
 /// shorter body is faster to encrypt with Megolm itself.
@@ -32,7 +32,7 @@ impl From<Bytes> for SplitBody {
 impl SplitBody {
     /// Prepares a body for Megolm. A long body is encrypted with a new random key and attached, and a short one stays
     /// inside.
-    pub fn of<P: Platform>(platform: &P, body: Bytes) -> Self {
+    pub fn of(platform: &SharedPlatform, body: Bytes) -> Self {
         if body.len() < ATTACHED_BYTES_MIN {
             return body.into();
         }
@@ -75,12 +75,12 @@ mod tests {
     use unibus_proto::signed::sha256;
 
     use super::*;
-    use crate::TokioPlatform;
+    use crate::transport::platform::test_platform;
 
     #[test]
     fn an_attached_body_has_the_bytes_of_an_independent_implementation() {
         let plain = Bytes::from(vec![7; ATTACHED_BYTES_MIN + 1]);
-        let SplitBody { attached, key, .. } = SplitBody::of(&TokioPlatform::without_tls(), plain.clone());
+        let SplitBody { attached, key, .. } = SplitBody::of(&test_platform(), plain.clone());
 
         let other = ChaCha20Poly1305::new_from_slice(&key).unwrap();
         assert_eq!(attached, other.encrypt(&chacha20poly1305::Nonce::default(), &*plain).unwrap());

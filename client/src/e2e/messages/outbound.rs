@@ -18,7 +18,6 @@ use super::seen::SessionPlace;
 use crate::Error;
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::Roster;
-use crate::transport::platform::Platform;
 
 /// The number of messages after which an encryption session is replaced. In a large room the limit is instead
 /// [`MESSAGES_PER_DEVICE`] times the number of devices that have the key. The cost per message of distributing new keys
@@ -149,7 +148,7 @@ impl OutboundSession {
     }
 
     /// Loads a room's outbound session from the key store. Returns `None` if the room has none.
-    pub fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Option<Self>, Error> {
+    pub fn load(records: &Records<'_>, room: RoomId) -> Result<Option<Self>, Error> {
         let Some(mut sealing) = records.get::<Self>(&Self::record_name(room))? else { return Ok(None) };
         sealing.given = records.get(&KeyRecipients::record_name(&sealing.id()))?.unwrap_or_default();
         Ok(Some(sealing))

@@ -22,7 +22,6 @@ use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::e2e::store::Records;
 use crate::e2e::trust::roster::{Roster, roster_sequence_of};
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.
@@ -51,11 +50,11 @@ pub struct Opened {
     pub is_plain: bool,
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Reads and processes the device-to-device messages (letters) in this device's mailbox, which carry keys and key
     /// requests. Returns whether there were any.
     pub(in crate::e2e) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
-        let look = |records: &Records<'_, P>| {
+        let look = |records: &Records<'_>| {
             state.has_key_requests = questions::has_pending_key_requests(records)?;
             Ok(OlmAccount::load(records, self.client.identity())?.read)
         };
@@ -76,7 +75,7 @@ impl<P: Platform> Sealer<P> {
     }
 
     /// Decrypts letters and saves their content in the key store. Returns whether any of them is a key request.
-    fn open_letters(&self, records: &mut Records<'_, P>, mail: &[Mail]) -> Result<bool, Error> {
+    fn open_letters(&self, records: &mut Records<'_>, mail: &[Mail]) -> Result<bool, Error> {
         let identity = self.client.identity();
         let mut olm = OlmAccount::load(records, identity)?;
         let mut requests = Vec::new();
@@ -103,7 +102,7 @@ impl<P: Platform> Sealer<P> {
 
     fn save_key_from_letter(
         &self,
-        records: &mut Records<'_, P>,
+        records: &mut Records<'_>,
         letter: &DeviceLetter,
         key: &SessionKey,
     ) -> Result<(), Error> {
@@ -428,11 +427,7 @@ fn session_id_of_cache_key(name: &[u8]) -> &[u8] {
 
 /// Returns the name of the record for a session of `device`. Any member can claim another one's session id, so the
 /// device that comes second gets a record of its own, which is neither backed up nor passed on.
-fn session_record_name<P: Platform>(
-    records: &Records<'_, P>,
-    session_id: &[u8],
-    device: &[u8],
-) -> Result<String, Error> {
+fn session_record_name(records: &Records<'_>, session_id: &[u8], device: &[u8]) -> Result<String, Error> {
     let first = InboundSession::record_name(session_id);
     let is_taken = records.get::<InboundSession>(&first)?.is_some_and(|saved| saved.device() != device);
     Ok(if is_taken { format!("rival/{}/{}", Hex(session_id), Hex(device)) } else { first })
@@ -441,8 +436,8 @@ fn session_record_name<P: Platform>(
 /// Saves an inbound session if it is new, or decrypts earlier messages than the saved one. Returns whether the first
 /// record of its id has changed. A different key under the same session id does not replace the key that its owner has
 /// sent.
-pub(in crate::e2e) fn save_inbound_session<P: Platform>(
-    records: &mut Records<'_, P>,
+pub(in crate::e2e) fn save_inbound_session(
+    records: &mut Records<'_>,
     session_id: &[u8],
     opening: InboundSession,
 ) -> Result<bool, Error> {

@@ -17,7 +17,6 @@ use crate::e2e::Refusal;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::e2e::trust::roster::{Roster, roster_sequence_of};
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Received};
 
 /// The name prefix of the key store's records that remember which signed room each subject belongs to.
@@ -83,7 +82,7 @@ impl SignedRooms {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Checks room `id` against the signed room that this device remembers under `subject`, if any. Fails if the nodes
     /// report a different or an unsigned room, unless an admin has replaced the remembered one. `is_signed` is what the
     /// nodes claim about room `id`. Returns whether the device already remembers room `id`.

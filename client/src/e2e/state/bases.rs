@@ -14,7 +14,6 @@ use unibus_proto::v1::StateContent;
 use crate::Error;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 
 /// The minimum time between two saves of the revisions with which this device detects a rollback of key-value entries.
 /// Each save costs an fsync of the key store.
@@ -92,14 +91,14 @@ impl HighestBases {
 
     /// Discards the cached revisions that detect rollbacks, if another program has [reset](Self::forget) the room's
     /// rollback protection in the key store. Returns the number of resets so far.
-    pub async fn refresh<P: Platform>(&self, sealer: &Sealer<P>) -> Result<u64, Error> {
+    pub async fn refresh(&self, sealer: &Sealer) -> Result<u64, Error> {
         if sealer.store().await?.exists() {
             self.advance_generation(sealer.read(|records| self.saved_generation(records)).await?);
         }
         Ok(self.generation())
     }
 
-    fn saved_generation<P: Platform>(&self, records: &Records<'_, P>) -> Result<u64, Error> {
+    fn saved_generation(&self, records: &Records<'_>) -> Result<u64, Error> {
         Ok(records.get(&self.generation_record_name)?.unwrap_or_default())
     }
 
@@ -112,7 +111,7 @@ impl HighestBases {
 
     /// Returns the place of the newest known value of `key` in the order of that key's values. If a later read returns
     /// a value with a lower place, the node has rolled the key back.
-    pub async fn of_key<P: Platform>(&self, sealer: &Sealer<P>, key: &str) -> Result<ValueRank, Error> {
+    pub async fn of_key(&self, sealer: &Sealer, key: &str) -> Result<ValueRank, Error> {
         if let Some(known) = self.in_memory.lock().highest.get(key) {
             return Ok(*known);
         }
@@ -128,12 +127,8 @@ impl HighestBases {
 
     /// Returns, for each known key that begins with `prefix`, the place of its newest known value in the order of that
     /// key's values. A value with a lower place is a rollback.
-    pub async fn of_prefix<P: Platform>(
-        &self,
-        sealer: &Sealer<P>,
-        prefix: &str,
-    ) -> Result<BTreeMap<String, ValueRank>, Error> {
-        let load = |records: &Records<'_, P>| {
+    pub async fn of_prefix(&self, sealer: &Sealer, prefix: &str) -> Result<BTreeMap<String, ValueRank>, Error> {
+        let load = |records: &Records<'_>| {
             let mut saved = BTreeMap::new();
             for place in records.names(&format!("{}{prefix}", self.record_prefix))? {
                 saved.insert(place[self.record_prefix.len()..].to_owned(), records.get(&place)?.unwrap_or_default());
@@ -158,7 +153,7 @@ impl HighestBases {
     }
 
     /// Saves the newly recorded revisions in the key store, at most once per [`SAVE_INTERVAL`].
-    pub async fn save<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
+    pub async fn save(&self, sealer: &Sealer) -> Result<(), Error> {
         let now = sealer.client.core.platform.now();
         let (generation, unsaved) = {
             let mut known = self.in_memory.lock();
@@ -171,7 +166,7 @@ impl HighestBases {
         if !sealer.is_lasting().await? {
             return Ok(());
         }
-        let save = |records: &mut Records<'_, P>| {
+        let save = |records: &mut Records<'_>| {
             let saved_generation = self.saved_generation(records)?;
             if saved_generation > generation {
                 // These bases may be from before the restore for which another program has forgotten the saved ones.
@@ -191,8 +186,8 @@ impl HighestBases {
 
     /// Resets the room's rollback protection: forgets the highest revision of every key, and counts the reset as a new
     /// generation.
-    pub async fn forget<P: Platform>(&self, sealer: &Sealer<P>) -> Result<(), Error> {
-        let forget = |records: &mut Records<'_, P>| {
+    pub async fn forget(&self, sealer: &Sealer) -> Result<(), Error> {
+        let forget = |records: &mut Records<'_>| {
             records.names(&self.record_prefix)?.iter().for_each(|place| records.remove(place));
             let generation = self.saved_generation(records)?.max(self.generation()) + 1;
             records.put(&self.generation_record_name, &generation);

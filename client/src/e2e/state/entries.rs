@@ -21,7 +21,7 @@ use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::{Error, ErrorCode};
 
 /// A verified key, lock or schedule: its plaintext body, and the user key of its author.
@@ -43,8 +43,8 @@ struct StateWriter {
 }
 
 /// Encrypts, signs and verifies the keys, locks and schedules of one encrypted or signed room.
-pub(crate) struct StateSealer<P: Platform> {
-    sealer: Sealer<P>,
+pub(crate) struct StateSealer {
+    sealer: Sealer,
     room: RoomId,
     subject: Subject,
     is_encrypted: bool,
@@ -55,9 +55,9 @@ pub(crate) struct StateSealer<P: Platform> {
     last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
-impl<P: Platform> StateSealer<P> {
+impl StateSealer {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
-    pub async fn of(sealer: Sealer<P>, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
+    pub async fn of(sealer: Sealer, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
         let mut state = sealer.state.lock().await;
         let encrypted = sealer.verify_room(&mut state, subject, found, LookupPurpose::State).await?;
         let room = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
@@ -78,7 +78,7 @@ impl<P: Platform> StateSealer<P> {
         self.is_encrypted
     }
 
-    pub fn sealer(&self) -> &Sealer<P> {
+    pub fn sealer(&self) -> &Sealer {
         &self.sealer
     }
 
@@ -252,7 +252,7 @@ impl<P: Platform> StateSealer<P> {
     }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     async fn load_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         if state.rosters.contains_key(&room) { Ok(()) } else { self.read_roster(state, room).await }
     }

@@ -13,7 +13,6 @@ use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind
 use crate::e2e::Refusal;
 use crate::e2e::messages::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::transport::platform::Platform;
 use crate::{Error, Position, Received};
 
 /// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
@@ -108,7 +107,7 @@ fn check_due_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, R
     if occurrence_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { Err(Refusal::KeyPending) } else { Ok(occurrence_ms) }
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Verifies and decrypts a message that a schedule has published. Removes the header with the schedule's signature
     /// from a valid message, and the body from an invalid one.
     pub(in crate::e2e) async fn open_firing(

@@ -7,13 +7,13 @@ use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity};
-use crate::TokioPlatform;
 use crate::e2e::Refusal;
 use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::store::KeyStore;
 use crate::e2e::trust::acquaintance::VerifiedDevices;
+use crate::transport::platform::test_platform;
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();
@@ -110,7 +110,7 @@ async fn a_wrap_does_not_open_as_a_letter() {
     let ciphertext = wrap(&keyring(&scene, scene.alice()), &device_of(&bob));
     let mail = Mail { from: Some(scene.author()), kind: 0, ciphertext, ..Mail::default() };
 
-    let platform = TokioPlatform::without_tls();
+    let platform = test_platform();
     let store = KeyStore::in_memory().of(&platform, &bob, CLUSTER).await.unwrap();
     let opened =
         store.change(&platform, |records| OlmAccount::load(records, &bob)?.open(records, &bob, CLUSTER, &mail)).await;

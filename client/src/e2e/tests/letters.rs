@@ -12,7 +12,8 @@ use unibus_proto::v1::{
 use super::identity;
 use crate::e2e::letters::olm::{OlmAccount, OlmRoute, SealedLetter};
 use crate::e2e::store::{Records, Store};
-use crate::{ErrorCode, Situation, TokioPlatform};
+use crate::transport::platform::test_platform;
+use crate::{ErrorCode, Situation};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -20,15 +21,15 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 async fn with_account<T>(
     dir: &Path,
     identity: &Identity,
-    change: impl FnOnce(&mut OlmAccount, &mut Records<'_, TokioPlatform>) -> T,
+    change: impl FnOnce(&mut OlmAccount, &mut Records<'_>) -> T,
 ) -> T {
-    let change = |records: &mut Records<'_, TokioPlatform>| {
+    let change = |records: &mut Records<'_>| {
         let mut olm = OlmAccount::load(records, identity)?;
         let result = change(&mut olm, records);
         olm.save(records);
         Ok(result)
     };
-    Store::new(identity, dir).change(&TokioPlatform::without_tls(), change).await.expect("kept")
+    Store::new(identity, dir).change(&test_platform(), change).await.expect("kept")
 }
 
 /// The keys that a device publishes first.
@@ -145,10 +146,10 @@ async fn p7_a_one_time_key_of_low_order_is_refused() {
 async fn records_open_for_their_device_and_under_their_name_only() {
     let dir = tempfile::tempdir().expect("a directory");
     let (alice, bob) = (identity("alice"), identity("bob"));
-    let platform = TokioPlatform::without_tls();
+    let platform = test_platform();
     let store = Store::new(&alice, dir.path());
     assert!(!store.exists());
-    let put = |records: &mut Records<'_, TokioPlatform>| {
+    let put = |records: &mut Records<'_>| {
         records.put("a", &"the secret of alice");
         records.get::<String>("a")
     };
@@ -166,9 +167,9 @@ async fn records_open_for_their_device_and_under_their_name_only() {
 async fn a_store_that_is_locked_or_newer_is_not_called_damaged() {
     let dir = tempfile::tempdir().expect("a directory");
     let alice = identity("alice");
-    let platform = TokioPlatform::without_tls();
+    let platform = test_platform();
     let store = Store::new(&alice, dir.path());
-    let put = |records: &mut Records<'_, TokioPlatform>| {
+    let put = |records: &mut Records<'_>| {
         records.put("a", &"text");
         Ok(())
     };

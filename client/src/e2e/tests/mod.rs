@@ -342,7 +342,7 @@ fn p7_an_epoch_that_begins_without_an_event_holds_from_its_place_on() {
 #[test]
 fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
     let mut scene = Scene::new();
-    let (author, platform) = (scene.author(), crate::TokioPlatform::without_tls());
+    let (author, platform) = (scene.author(), crate::transport::platform::test_platform());
     let long = Bytes::from(vec![b'x'; 2 << 10]);
     let other = Bytes::from(vec![b'y'; 2 << 10]);
     let mut seal = |body: &Bytes| {

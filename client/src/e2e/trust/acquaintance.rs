@@ -15,7 +15,6 @@ use super::trail::PinTrail;
 use crate::Reason;
 use crate::e2e::keyrings::keyring::ReaderKey;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 const RECORD_PREFIX: &str = "user/";
@@ -259,17 +258,17 @@ impl Acquaintance {
     }
 
     /// Loads a user's pin from the key store.
-    pub(in crate::e2e) fn load<P: Platform>(records: &Records<'_, P>, user: &Handle) -> Result<Option<Self>, Error> {
+    pub(in crate::e2e) fn load(records: &Records<'_>, user: &Handle) -> Result<Option<Self>, Error> {
         records.get(&record_name(user))
     }
 
     /// Saves this pin of `user` in the key store.
-    pub(in crate::e2e) fn save<P: Platform>(&self, records: &mut Records<'_, P>, user: &Handle) {
+    pub(in crate::e2e) fn save(&self, records: &mut Records<'_>, user: &Handle) {
         records.put(&record_name(user), self);
     }
 
     /// Returns the handles of all users that the key store has pinned.
-    pub(in crate::e2e) fn list_pinned_users<P: Platform>(records: &Records<'_, P>) -> Result<Vec<Handle>, Error> {
+    pub(in crate::e2e) fn list_pinned_users(records: &Records<'_>) -> Result<Vec<Handle>, Error> {
         Ok(records
             .names(RECORD_PREFIX)?
             .iter()

@@ -14,10 +14,9 @@ use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Store;
 use crate::rpc::spare_admin::is_agent_answer_room;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, RoomCreation};
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Fails if a room's creator is not certified as this device requires, or if the nodes' `reported` policy drops the
     /// encryption or signing with which the room was created. It does nothing without a root of trust, and for the rooms
     /// that the trust file lists or that a person's device has pinned.

@@ -10,17 +10,16 @@ use super::roster::Roster;
 use crate::Reason;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 const RECORD_NAME: &str = "ended-keys";
 
 /// Loads the ends that any program of this device has learnt.
-pub(in crate::e2e) fn load_ended_keys<P: Platform>(records: &Records<'_, P>) -> Result<EndedKeys, Error> {
+pub(in crate::e2e) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error> {
     Ok(records.get(RECORD_NAME)?.unwrap_or_default())
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
     #[doc(hidden)]
     pub async fn ended_keys(&self) -> Result<EndedKeys, Error> {

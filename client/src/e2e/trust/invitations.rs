@@ -21,7 +21,6 @@ use crate::admin::certify::unsigned_certificate;
 use crate::e2e::Trust;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::certificates::root_bytes;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Reason};
 
 /// The options of a new invitation.
@@ -68,7 +67,7 @@ fn node_lie_error(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Creates the invitation for a new token, which replaces any unused invitation of the token's user. Returns the
     /// time at which it expires, in milliseconds since the Unix epoch. Needs the cluster's admin role.
     ///

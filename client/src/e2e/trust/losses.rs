@@ -10,7 +10,6 @@ use unibus_proto::warning::WarningCode;
 
 use super::roster::Roster;
 use crate::e2e::sealer::Sealer;
-use crate::transport::platform::Platform;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Loss {
@@ -22,7 +21,7 @@ enum Loss {
 #[derive(Default)]
 struct ReportedLosses(Mutex<BTreeSet<Loss>>);
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost
     /// sequence. `history` is the cluster's history number, which each restore changes, from when this device last used
     /// the room.

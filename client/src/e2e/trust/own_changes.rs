@@ -19,29 +19,28 @@ use super::rosters;
 use crate::e2e::messages::signed::signed_pin_record_name;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::signing::{PinRecorder, Pins, RosterChain};
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode, Reason, Situation};
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns a client that checks room changes against this sealer's key store and trust file, and refuses to sign a
     /// change that contradicts them. The client also records in the key store the rooms that it creates and the changes
     /// that it makes.
     #[doc(hidden)]
-    pub fn pinning_client(&self) -> Client<P> {
+    pub fn pinning_client(&self) -> Client {
         let mut client = self.client.clone();
         client.pins = Some(Arc::new(SealerPins { sealer: self.fork(), last_changed_roster: Mutex::default() }));
         client
     }
 }
 
-struct SealerPins<P: Platform> {
-    sealer: Sealer<P>,
+struct SealerPins {
+    sealer: Sealer,
     /// The verified membership history of the room that was changed last. It is cached, so that a series of changes
     /// verifies each signature only once.
     last_changed_roster: Mutex<Option<Roster>>,
 }
 
-impl<P: Platform> Pins for SealerPins<P> {
+impl Pins for SealerPins {
     fn approve<'a>(
         &'a self,
         chain: &'a RosterChain,
@@ -124,7 +123,7 @@ impl<P: Platform> Pins for SealerPins<P> {
     }
 }
 
-impl<P: Platform> SealerPins<P> {
+impl SealerPins {
     /// Verifies the room whose membership is about to be changed (`chain`), with the same checks as for reading. If the
     /// room is encrypted or signed, `state` then holds its verified roster.
     async fn verify_room_of_chain(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {

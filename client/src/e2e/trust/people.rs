@@ -16,7 +16,6 @@ use super::file::contradiction_error;
 use crate::Reason;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The prefix of the key store's records for replaced user keys.
@@ -46,10 +45,7 @@ fn unproven_key_record_name(user: &Handle) -> String {
 
 /// Loads the record of a user's key that a person has verified on this device. If there is none, loads the record of a
 /// key that a person has supplied, such as from a public card.
-fn load_verified_or_supplied_pin<P: Platform>(
-    records: &Records<'_, P>,
-    user: &Handle,
-) -> Result<Option<Acquaintance>, Error> {
+fn load_verified_or_supplied_pin(records: &Records<'_>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
     match Acquaintance::load(records, user)? {
         Some(met) if met.verified_ms.is_some() => Ok(Some(met)),
         _ => records.get(&compared_key_record_name(user)),
@@ -65,7 +61,7 @@ fn compared_key_mismatch_error(user: &Handle) -> Error {
     Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Remembers the key in `card` as the trusted key of its user. Use it for a key that did not come from the nodes,
     /// such as that of a user whom the caller has added. [`Unibus::add_member`](crate::Unibus::add_member) then accepts
     /// no other key for that user, except a [verified](Self::verify) one.
@@ -369,7 +365,7 @@ impl<P: Platform> Sealer<P> {
             if !devices.live.iter().any(|live| live.id == device) {
                 continue;
             }
-            let verify = |records: &mut Records<'_, P>| {
+            let verify = |records: &mut Records<'_>| {
                 let before = Acquaintance::load(records, &user)?;
                 let known = Acquaintance::update_as_verified(before, &devices, self.client.core.platform.wall_ms())?;
                 known.save(records, &user);

@@ -19,7 +19,6 @@ use crate::e2e::Trust;
 use crate::e2e::messages::signed::{self, signed_pin_record_name};
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode, Reason, Situation};
 
 /// The name prefix of the key store's records that remember which encrypted room each subject belongs to.
@@ -31,7 +30,7 @@ pub(in crate::e2e) fn room_pin_record_name(subject: &str) -> String {
 }
 
 /// Loads all rooms that the key store remembers as trusted, in the form of a trust file's entries.
-fn load_room_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoom>, Error> {
+fn load_room_pins(records: &Records<'_>) -> Result<Vec<PinnedRoom>, Error> {
     let mut pins = Vec::new();
     for prefix in [RECORD_PREFIX, signed::RECORD_PREFIX] {
         for place in records.names(prefix)? {
@@ -43,7 +42,7 @@ fn load_room_pins<P: Platform>(records: &Records<'_, P>) -> Result<Vec<PinnedRoo
     Ok(pins)
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Checks the room that the nodes report for a subject against the trust file and the key store. Remembers an
     /// encrypted room as trusted; the caller must have loaded its verified roster into `state`.
     pub(in crate::e2e) async fn check_and_pin_room(

@@ -11,7 +11,6 @@ use super::roster::Lineage;
 use super::trail::is_in_lost_period;
 use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// Returns the name of the record with the creation time and admins ([`Lineage`]) of the removed encrypted room that
@@ -20,7 +19,7 @@ pub(in crate::e2e) fn former_room_record_name(subject: &str) -> String {
     format!("former/{subject}")
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Lets this device send plaintext to a subject whose encrypted room was removed, whoever has created the new room.
     /// It applies at once to all programs with this key store. Returns false if there was nothing to accept.
     pub async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {

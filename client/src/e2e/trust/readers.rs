@@ -12,7 +12,6 @@ use unibus_proto::v1::{DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, User
 use super::roster::Roster;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::signing::node_lie_error;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// The way in which a key opens a room, or the reason why a member's key does not.
@@ -80,7 +79,7 @@ pub(crate) struct SignedRoom {
     pub changes: Vec<SignedChange>,
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns the members and invitations of an encrypted room, each with the devices that a new message or value is
     /// encrypted for. The error is `INVALID` for a plaintext room.
     #[doc(hidden)]

@@ -27,7 +27,6 @@ use crate::Reason;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::transport::platform::Platform;
 use crate::{Error, ErrorCode};
 
 /// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
@@ -40,7 +39,7 @@ pub struct RestoredRoster {
     anchor: Option<[u8; 32]>,
 }
 
-impl<P: Platform> Sealer<P> {
+impl Sealer {
     /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
     /// that the device refuses the room or some members. Changes nothing. Fails if the roster has a different creation
     /// event, which no restore explains.
@@ -277,7 +276,7 @@ struct RosterPins {
 }
 
 impl RosterPins {
-    fn load<P: Platform>(records: &Records<'_, P>, room: RoomId) -> Result<Self, Error> {
+    fn load(records: &Records<'_>, room: RoomId) -> Result<Self, Error> {
         let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
         let anchor = hash(anchor_record_name(room))?;
         Ok(Self {
@@ -304,12 +303,7 @@ impl RosterPins {
 
     /// Saves this record of a room's membership history if the stored record still equals `expected`, that is, if no
     /// other program has changed it. Returns the record that was stored before.
-    fn save_if_unchanged<P: Platform>(
-        &self,
-        records: &mut Records<'_, P>,
-        room: RoomId,
-        expected: &Self,
-    ) -> Result<Self, Error> {
+    fn save_if_unchanged(&self, records: &mut Records<'_>, room: RoomId, expected: &Self) -> Result<Self, Error> {
         let saved = Self::load(records, room)?;
         if saved == *expected {
             records.put(&creation_record_name(room), &self.creation);
@@ -342,8 +336,8 @@ impl RosterPins {
 
 /// Remembers the membership history of a room that this device has just created. If another program of the device has
 /// recorded the room already, only checks that the creation event is the same.
-pub(in crate::e2e) fn pin_created_roster<P: Platform>(
-    records: &mut Records<'_, P>,
+pub(in crate::e2e) fn pin_created_roster(
+    records: &mut Records<'_>,
     room: RoomId,
     roster: &mut Roster,
     now_ms: u64,
@@ -357,8 +351,8 @@ pub(in crate::e2e) fn pin_created_roster<P: Platform>(
 
 /// Records in the key store which memberships have ended according to a roster, in addition to those that are recorded
 /// already.
-pub(in crate::e2e) fn save_ended_memberships<P: Platform>(
-    records: &mut Records<'_, P>,
+pub(in crate::e2e) fn save_ended_memberships(
+    records: &mut Records<'_>,
     room: RoomId,
     roster: &mut Roster,
 ) -> Result<(), Error> {
@@ -369,7 +363,7 @@ pub(in crate::e2e) fn save_ended_memberships<P: Platform>(
 
 /// Deletes what the key store remembers about a removed room's membership history. The record of which members were
 /// removed stays, because a restore may bring the room back.
-pub(in crate::e2e) fn remove_roster_pins<P: Platform>(records: &mut Records<'_, P>, room: RoomId) {
+pub(in crate::e2e) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId) {
     records.remove(&creation_record_name(room));
     records.remove(&anchor_record_name(room));
     records.remove(&lineage_record_name(room));
@@ -378,17 +372,14 @@ pub(in crate::e2e) fn remove_roster_pins<P: Platform>(records: &mut Records<'_, 
 
 /// Loads a room's pinned anchor: the hash of the newest roster event that this device has seen and that may have taken
 /// a right away.
-pub(in crate::e2e) fn load_anchor<P: Platform>(
-    records: &Records<'_, P>,
-    room: RoomId,
-) -> Result<Option<[u8; 32]>, Error> {
+pub(in crate::e2e) fn load_anchor(records: &Records<'_>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
     records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
 }
 
 /// Returns whether `roster` is outdated: the key store knows of a membership change that `roster` lacks, or of the
 /// removal of a member to whom `roster` would still give keys.
-pub(in crate::e2e) fn is_roster_behind_pins<P: Platform>(
-    records: &Records<'_, P>,
+pub(in crate::e2e) fn is_roster_behind_pins(
+    records: &Records<'_>,
     room: RoomId,
     roster: &Roster,
 ) -> Result<bool, Error> {
@@ -398,8 +389,8 @@ pub(in crate::e2e) fn is_roster_behind_pins<P: Platform>(
 
 /// Loads what the key store remembers about a room, as an entry for a trust file. Returns `None` if the store lacks the
 /// hash of the room's creation, or of its newest event that may have taken a right away.
-pub(in crate::e2e) fn load_room_pin<P: Platform>(
-    records: &Records<'_, P>,
+pub(in crate::e2e) fn load_room_pin(
+    records: &Records<'_>,
     subject: &str,
     room: RoomId,
 ) -> Result<Option<PinnedRoom>, Error> {
@@ -411,10 +402,7 @@ pub(in crate::e2e) fn load_room_pin<P: Platform>(
 }
 
 /// Loads a room's creation time and admins, as this device last saw them.
-pub(in crate::e2e) fn load_lineage<P: Platform>(
-    records: &Records<'_, P>,
-    room: RoomId,
-) -> Result<Option<Lineage>, Error> {
+pub(in crate::e2e) fn load_lineage(records: &Records<'_>, room: RoomId) -> Result<Option<Lineage>, Error> {
     records.get::<Option<Lineage>>(&lineage_record_name(room)).map(Option::flatten)
 }
 

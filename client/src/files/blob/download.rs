@@ -10,7 +10,6 @@ use unibus_proto::v1::{Delivery, PartRun, delivery};
 use super::{FILE_PART_BYTES, corrupt_blob_error};
 use crate::rpc::rooms::RoomKey;
 use crate::transport::flight::FlightLimit;
-use crate::transport::platform::Platform;
 use crate::transport::trace;
 use crate::{Client, Error};
 
@@ -22,8 +21,8 @@ const LOW_LATENCY_PARTS_IN_FLIGHT_MAX: usize = 8;
 /// Pause before file parts are requested again from a node that has not replicated them yet.
 const LAG_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) struct Download<P: Platform> {
-    client: Client<P>,
+pub(super) struct Download {
+    client: Client,
     room: RoomKey,
     /// The ranges of consecutive file parts that were not requested yet.
     runs: VecDeque<PartRun>,
@@ -41,8 +40,8 @@ struct PartsFetch {
     answer: oneshot::Receiver<Result<(Vec<Bytes>, Duration), Error>>,
 }
 
-impl<P: Platform> Download<P> {
-    pub fn new(client: Client<P>, room: RoomKey, runs: Vec<PartRun>) -> Self {
+impl Download {
+    pub fn new(client: Client, room: RoomKey, runs: Vec<PartRun>) -> Self {
         Self { client, room, runs: runs.into(), calls: VecDeque::new(), limit: FlightLimit::default() }
     }
 
@@ -102,11 +101,7 @@ impl<P: Platform> Download<P> {
 }
 
 /// Fetches the consecutive file parts that `run` describes, and returns them with the duration of the download.
-async fn fetch_part_run<P: Platform>(
-    client: Client<P>,
-    room: RoomKey,
-    mut run: PartRun,
-) -> Result<(Vec<Bytes>, Duration), Error> {
+async fn fetch_part_run(client: Client, room: RoomKey, mut run: PartRun) -> Result<(Vec<Bytes>, Duration), Error> {
     let platform = &client.core.platform;
     let begun = platform.now();
     let mut parts = Vec::new();

@@ -25,7 +25,7 @@ use unibus_proto::warning::WarningCode;
 use crate::message::ack::Receipt;
 use crate::message::forwarding::BLOB_TYPE_HEADER;
 use crate::rpc::rooms::RoomKey;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::transport::warnings::Warnings;
 use crate::{Client, Error, ErrorCode, Message, Publisher, Received};
 use download::Download;
@@ -101,7 +101,7 @@ pub struct BlobWriter {
     pub(super) upload: Option<TrackedUpload>,
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Begins to write a blob into a room. `name` is the name of the file.
     #[doc(hidden)]
     pub async fn write_blob(&self, room: impl Into<RoomKey>, name: &str) -> Result<BlobWriter, Error> {
@@ -111,7 +111,7 @@ impl<P: Platform> Client<P> {
     /// Begins to write a blob. If `is_tracked` is set and the nodes support it, they track its upload, which the caller must
     /// then complete.
     pub(super) async fn begin_blob(&self, room: RoomKey, name: &str, is_tracked: bool) -> Result<BlobWriter, Error> {
-        let (key, prefix) = (random::<P, 32>(&self.core.platform), random::<P, 19>(&self.core.platform));
+        let (key, prefix) = (random::<32>(&self.core.platform), random::<19>(&self.core.platform));
         let blob = Blob {
             name: name.into(),
             key: Bytes::copy_from_slice(&key),
@@ -143,7 +143,7 @@ impl<P: Platform> Client<P> {
 
     /// Begins to read the blob that a message of `room` describes.
     #[doc(hidden)]
-    pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader<P>, Error> {
+    pub fn read_blob(&self, room: impl Into<RoomKey>, blob: Blob) -> Result<BlobReader, Error> {
         let fields = (<[u8; 32]>::try_from(&blob.key[..]), <[u8; 19]>::try_from(&blob.nonce_prefix[..]));
         let (Ok(key), Ok(prefix)) = fields else { return Err(corrupt_blob_error("its key is malformed")) };
         let parts: u64 = blob.parts.iter().map(|run| u64::from(run.count)).sum();
@@ -303,8 +303,8 @@ impl Received {
 
 /// Downloads and decrypts a blob part by part.
 #[doc(hidden)]
-pub struct BlobReader<P: Platform> {
-    download: Download<P>,
+pub struct BlobReader {
+    download: Download,
     cipher: PartCipher,
     /// Number of parts that were not returned yet.
     parts_left: u64,
@@ -312,7 +312,7 @@ pub struct BlobReader<P: Platform> {
     hash: Bytes,
 }
 
-impl<P: Platform> BlobReader<P> {
+impl BlobReader {
     /// Returns the next part, or `None` after the last one. Do not use the bytes before `None` is returned, because the
     /// hash is verified only then.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {

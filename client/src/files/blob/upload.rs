@@ -14,7 +14,7 @@ use unibus_proto::v1::upload_change::Action;
 use unibus_proto::v1::{self, Room, UploadChange};
 
 use crate::transport::core::unary;
-use crate::transport::platform::{Platform, random, timeout};
+use crate::transport::platform::{SharedPlatform, random, timeout};
 use crate::{Client, Error};
 
 unary!(change_upload, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
@@ -53,7 +53,7 @@ impl UploadState {
 }
 
 impl TrackedUpload {
-    pub fn begin<P: Platform>(client: &Client<P>, room: &Room) -> Self {
+    pub fn begin(client: &Client, room: &Room) -> Self {
         let platform = client.core.platform.clone();
         let core = client.core.clone();
         let room_id = room.room_id.clone();
@@ -103,7 +103,7 @@ impl TrackedUpload {
     }
 }
 
-async fn renew_until_end<P: Platform>(platform: P, state: Arc<UploadState>, mut end: oneshot::Receiver<()>) {
+async fn renew_until_end(platform: SharedPlatform, state: Arc<UploadState>, mut end: oneshot::Receiver<()>) {
     loop {
         match timeout(&platform, UPLOAD_IDLE_MAX / RENEWALS_PER_IDLE_TIME, &mut end).await {
             // If the upload has ended meanwhile, its next part is refused.

@@ -7,10 +7,9 @@ use unibus_proto::v1::Room;
 
 use super::track::PositionTracker;
 use super::{Start, SubscribeOptions, Subscription};
-use crate::transport::platform::Platform;
 use crate::{Client, Error};
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Like [`subscribe`](Self::subscribe), from the last `count` messages of each room that
     /// [`SubscribeOptions::resume`] does not name. If retention deletes the first of them before it is delivered, that
     /// room begins with its earliest message.
@@ -20,7 +19,7 @@ impl<P: Platform> Client<P> {
         filter: &SubjectFilter,
         count: u64,
         options: SubscribeOptions,
-    ) -> Result<Subscription<P>, Error> {
+    ) -> Result<Subscription, Error> {
         let mut track = PositionTracker::new(Start::Latest, &options.resume);
         for (id, room) in self.readable_rooms(filter).await? {
             if options.resume.contains_key(&id) {

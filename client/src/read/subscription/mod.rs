@@ -45,7 +45,6 @@ use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::failover::Failover;
 use crate::transport::link::{CallWatchdog, run_until_deadline};
 use crate::transport::nodes::{Node, StreamPermit, Target};
-use crate::transport::platform::Platform;
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
 use track::{ItemQueue, PositionTracker};
 
@@ -108,9 +107,9 @@ struct Connection {
 /// A running subscription. It makes progress while [`Subscription::next`] is awaited; dropping that future loses
 /// nothing.
 #[doc(hidden)]
-pub struct Subscription<P: Platform> {
-    core: Arc<Core<P>>,
-    client: Client<P>,
+pub struct Subscription {
+    core: Arc<Core>,
+    client: Client,
     filter: SubjectFilter,
     options: SubscribeOptions,
     track: PositionTracker,
@@ -129,7 +128,7 @@ pub struct Subscription<P: Platform> {
     gaps_in_a_row: u32,
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Subscribes to the rooms that `filter` selects and the caller may read, including those created later.
     #[doc(hidden)]
     pub async fn subscribe(
@@ -137,7 +136,7 @@ impl<P: Platform> Client<P> {
         filter: &SubjectFilter,
         start: Start,
         options: SubscribeOptions,
-    ) -> Result<Subscription<P>, Error> {
+    ) -> Result<Subscription, Error> {
         self.subscribe_after(filter, start, options, None).await
     }
 
@@ -148,7 +147,7 @@ impl<P: Platform> Client<P> {
         start: Start,
         options: SubscribeOptions,
         after: Option<Position>,
-    ) -> Result<Subscription<P>, Error> {
+    ) -> Result<Subscription, Error> {
         let mut track = PositionTracker::new(start, &options.resume);
         if let Some(position) = after {
             track.continue_after(position, filter.as_str());
@@ -158,11 +157,7 @@ impl<P: Platform> Client<P> {
 
     /// Subscribes to a room's new request-reply messages. The node delivers only those meant for the requester or
     /// replier that `selector` names.
-    pub(crate) async fn subscribe_as(
-        &self,
-        room: &SubjectFilter,
-        selector: Selector,
-    ) -> Result<Subscription<P>, Error> {
+    pub(crate) async fn subscribe_as(&self, room: &SubjectFilter, selector: Selector) -> Result<Subscription, Error> {
         let options = SubscribeOptions::default();
         let mut track = PositionTracker::new(Start::Latest, &options.resume);
         track.selector = Some(selector);
@@ -174,7 +169,7 @@ impl<P: Platform> Client<P> {
         filter: &SubjectFilter,
         track: PositionTracker,
         options: SubscribeOptions,
-    ) -> Result<Subscription<P>, Error> {
+    ) -> Result<Subscription, Error> {
         let rooms = if options.until_end { self.readable_rooms(filter).await? } else { BTreeMap::new() };
         let end_sequences = rooms.into_iter().map(|(id, room)| (id, room.head)).collect();
         let starts_at_latest = track.starts_at_latest();
@@ -217,7 +212,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> Subscription<P> {
+impl Subscription {
     /// Waits for the next item. Returns `None` after the end, and after any error other than a [cut](Error::cut).
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {
         loop {

@@ -16,7 +16,7 @@ use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::progress::CALL_DURATION_MAX;
 
 use crate::transport::nodes::NodeLabel;
-use crate::transport::platform::{Channel, Platform, erase_channel_type, timeout};
+use crate::transport::platform::{Channel, SharedPlatform, label_errors, timeout};
 
 /// The round-trip time at or above which a node counts as far away. A node on a LAN stays below it, even when it is
 /// busy.
@@ -86,10 +86,10 @@ impl LinkMeter {
 
 impl Link {
     /// Creates a connection to `address`, which is opened by its first call.
-    pub fn new<P: Platform>(platform: &P, address: &str, label: Arc<NodeLabel>, assumed_round_trip: Duration) -> Self {
+    pub fn new(platform: &SharedPlatform, address: &str, label: Arc<NodeLabel>, assumed_round_trip: Duration) -> Self {
         let channel = match platform.saved_cluster() {
             Some(saved) => saved.into_channel(),
-            None => erase_channel_type(platform.channel(address), label),
+            None => label_errors(platform.connection(address), label),
         };
         let platform = platform.clone();
         let clock = Box::new(move || platform.now());
@@ -211,9 +211,9 @@ impl CallWatchdog {
     }
 
     /// Runs `future`, and returns `None` if the call receives nothing for `limit` before the future completes.
-    pub async fn until_silent<P: Platform, T>(
+    pub async fn until_silent<T>(
         &self,
-        platform: &P,
+        platform: &SharedPlatform,
         limit: Duration,
         future: impl Future<Output = T>,
     ) -> Option<T> {
@@ -255,8 +255,8 @@ impl CallWatchdog {
 
 /// Runs `future`, and returns `None` if the deadline passes first. `deadline` is called again whenever it is reached,
 /// so it can be extended meanwhile.
-pub(crate) async fn run_until_deadline<P: Platform, T>(
-    platform: &P,
+pub(crate) async fn run_until_deadline<T>(
+    platform: &SharedPlatform,
     deadline: impl Fn() -> Duration,
     future: impl Future<Output = T>,
 ) -> Option<T> {

@@ -16,7 +16,7 @@ use super::Consumer;
 use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::link::{LONG_ROUND_TRIP, Link};
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
+use crate::transport::platform::SharedPlatform;
 use crate::{Error, ErrorCode};
 
 /// Target time for downloading the response to one fetch. It is long compared with a round trip, and short compared
@@ -29,7 +29,7 @@ const INITIAL_ANSWER_BYTES: u32 = 256 << 10;
 /// may be late without harm.
 const RENEWALS_PER_ACK_WAIT: u64 = 3;
 
-impl<P: Platform> Consumer<P> {
+impl Consumer {
     /// Returns the interval at which leases on jobs are renewed, based on the lease duration (ack wait) that the last
     /// fetch reported.
     pub(crate) fn renewal_interval(&self) -> Duration {
@@ -100,8 +100,8 @@ fn answer_bytes_max(link: &Link) -> u32 {
 }
 
 /// Sends `renewal` at each interval while the answer of `fetch` is downloading.
-async fn renew_leases_while_downloading<P: Platform>(
-    platform: P,
+async fn renew_leases_while_downloading(
+    platform: SharedPlatform,
     fetch: Rpc,
     renewal: v1::AckRequest,
     interval: Duration,

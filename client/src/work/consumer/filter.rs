@@ -11,7 +11,6 @@ use unibus_proto::v1::work_service_client::WorkServiceClient;
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::transport::platform::Platform;
 use crate::{Client, Error, ErrorCode};
 
 unary!(wait change_filter, WorkServiceClient, change_filter, v1::ChangeFilterRequest, v1::ChangeFilterResponse);
@@ -71,7 +70,7 @@ impl ConsumerUpdate {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Creates or changes a consumer over a filter. Each stored room that the filter selects and that the user may read
     /// gets a consumer of this name; later rooms have it from their first message on. Consumers that exist already keep
     /// their positions. Safe to repeat, and to be repeated after an error, which may leave some rooms unchanged.

@@ -32,9 +32,9 @@ use crate::message::received::Received;
 use crate::read::subscription::{Start, messages};
 use crate::transport::core::{Core, unary};
 use crate::transport::nodes::Target;
-use crate::transport::platform::{Platform, random};
+use crate::transport::platform::random;
 use crate::transport::retries;
-use crate::{Client, Error, ErrorCode, RoomKey, TokioPlatform};
+use crate::{Client, Error, ErrorCode, RoomKey};
 
 unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest, v1::PutConsumerResponse);
 unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
@@ -89,8 +89,8 @@ impl FetchAnswer {
 /// Settling a message that this handle fetched before a restore of the cluster has no effect, because its sequence may
 /// now name another message.
 #[doc(hidden)]
-pub struct Consumer<P: Platform = TokioPlatform> {
-    core: Arc<Core<P>>,
+pub struct Consumer {
+    core: Arc<Core>,
     room: RoomKey,
     /// The consumer's name as requests carry it: `user/name` if it belongs to another user.
     name: Arc<str>,
@@ -102,7 +102,7 @@ pub struct Consumer<P: Platform = TokioPlatform> {
     fetched_ranges: Arc<Mutex<FetchedRanges>>,
 }
 
-impl<P: Platform> Clone for Consumer<P> {
+impl Clone for Consumer {
     fn clone(&self) -> Self {
         Self {
             core: self.core.clone(),
@@ -115,7 +115,7 @@ impl<P: Platform> Clone for Consumer<P> {
     }
 }
 
-impl<P: Platform> Client<P> {
+impl Client {
     /// Returns a client whose consumer calls refer to the consumers of `user`. Admins of a room may do everything with
     /// those consumers except create them. Users with whom a consumer is [shared](ConsumerUpdate::share_with) may work
     /// with it and with its dead letters.
@@ -414,7 +414,7 @@ impl<P: Platform> Client<P> {
 
     /// Returns a handle for fetching from an existing consumer. Nothing is sent yet.
     #[doc(hidden)]
-    pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer<P> {
+    pub fn consumer(&self, room: impl Into<RoomKey>, name: ConsumerName) -> Consumer {
         let ack_wait_ms = Arc::new(AtomicU64::new(ACK_WAIT_MS_MIN));
         let name = self.consumer_name(&name).into();
         Consumer {
@@ -428,7 +428,7 @@ impl<P: Platform> Client<P> {
     }
 }
 
-impl<P: Platform> Consumer<P> {
+impl Consumer {
     /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
     ///
     /// On a slow connection, it returns as many messages as download in about two seconds, and their leases do not

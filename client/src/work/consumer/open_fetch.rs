@@ -7,23 +7,22 @@ use parking_lot::Mutex;
 
 use super::{Consumer, FetchAnswer, FetchSize};
 use crate::Error;
-use crate::transport::platform::Platform;
 
 /// Remembers the consumer and the id of a running fetch, so that the fetch's messages can be recovered if it is
 /// cancelled.
-pub(crate) struct OpenFetch<P: Platform>(Mutex<Option<(Consumer<P>, u64)>>);
+pub(crate) struct OpenFetch(Mutex<Option<(Consumer, u64)>>);
 
-impl<P: Platform> Default for OpenFetch<P> {
+impl Default for OpenFetch {
     fn default() -> Self {
         Self(Mutex::new(None))
     }
 }
 
-impl<P: Platform> OpenFetch<P> {
+impl OpenFetch {
     /// Like [`Consumer::fetch`]. If the future is dropped, [`recover`](Self::recover) finds its messages.
     pub(crate) async fn fetch(
         &self,
-        consumer: &Consumer<P>,
+        consumer: &Consumer,
         size: FetchSize,
         wait: Duration,
     ) -> Result<FetchAnswer, Error> {

@@ -9,8 +9,8 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, Settlement, settlement::Outcome};
 
 use super::Consumer;
+use crate::Error;
 use crate::transport::nodes::Target;
-use crate::{Error, Platform};
 
 /// Maximum number of characters of a failure's reason that are sent. The nodes store fewer.
 const REASON_CHARS_MAX: usize = 1_000;
@@ -70,7 +70,7 @@ impl Report {
     }
 }
 
-impl<P: Platform> Consumer<P> {
+impl Consumer {
     /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
     pub async fn ack(&self, done: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
         self.report_by_sequence(done, Report::of(Outcome::Ack)).await

@@ -55,14 +55,14 @@ impl Cluster {
     }
 
     /// A client that starts at n1 and learns the others from it.
-    pub async fn client(&self) -> Client<FakePlatform> {
+    pub async fn client(&self) -> Client {
         self.client_with(|config| config).await.unwrap()
     }
 
     pub async fn client_with(
         &self,
         change: impl FnOnce(ClientConfig) -> ClientConfig,
-    ) -> Result<Client<FakePlatform>, unibus_client::Error> {
+    ) -> Result<Client, unibus_client::Error> {
         let config = change(ClientConfig::new(["n1:1"]));
         Client::connect(FakePlatform::new(self.clone()), config, alice()).await
     }

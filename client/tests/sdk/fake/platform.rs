@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tonic::body::Body;
 use tonic::service::Routes;
-use unibus_client::{BoxError, Platform};
+use unibus_client::{BoxError, Connection, Platform};
 
 use super::Cluster;
 use super::service::routes;
@@ -31,12 +31,10 @@ impl FakePlatform {
 }
 
 impl Platform for FakePlatform {
-    type Channel = FakeChannel;
-
-    fn channel(&self, address: &str) -> FakeChannel {
+    fn connection(&self, address: &str) -> Connection {
         let node = address.strip_prefix('n').and_then(|rest| rest.split(':').next()?.parse().ok());
         let node = node.unwrap_or(99);
-        FakeChannel { node, routes: routes(self.cluster.clone(), node), cluster: self.cluster.clone() }
+        Connection::new(FakeChannel { node, routes: routes(self.cluster.clone(), node), cluster: self.cluster.clone() })
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

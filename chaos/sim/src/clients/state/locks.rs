@@ -24,7 +24,7 @@ const WAIT: Duration = Duration::from_secs(2);
 
 /// A lock with the number of its record.
 struct Held {
-    lock: Lock<SimPlatform>,
+    lock: Lock,
     number: usize,
 }
 

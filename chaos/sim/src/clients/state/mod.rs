@@ -28,7 +28,6 @@ use crate::history::state::{Action, Answer, Call, Room, SCHEDULES, Timing, Versi
 use crate::invariants::Violation;
 use crate::run::{Run, liveness};
 use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::hub::Endpoint;
 use crate::sim::join::SimJoinHandle;
 use crate::sim::random::Random;
@@ -39,8 +38,8 @@ const FIRST_CLIENT: u64 = 3_000;
 /// Pause before a step that failed is tried again, and between two looks at a condition.
 const RETRY: Duration = Duration::from_millis(200);
 
-type SimClient = Client<SimPlatform>;
-type Program = RoomState<SimPlatform>;
+type SimClient = Client;
+type Program = RoomState;
 
 /// The settings of a room.
 struct Setting {

@@ -17,7 +17,6 @@ use crate::history::state::{Call, Restore};
 use crate::run::Run;
 use crate::run::cluster::Cluster;
 use crate::sim::clock::SimClock;
-use crate::sim::grpc::SimPlatform;
 use crate::sim::runtime::SimRuntime;
 
 const KEY: &str = "key/outlives";
@@ -55,9 +54,9 @@ impl Run {
 /// A program that keeps running while its cluster is restored.
 pub(crate) struct Survivor {
     program: Program,
-    watch: Watch<SimPlatform>,
+    watch: Watch,
     /// The locks that it holds. A cluster that was itself restored a moment ago grants none.
-    locks: Vec<Lock<SimPlatform>>,
+    locks: Vec<Lock>,
     /// The highest revision that it has seen.
     highest: u64,
 }
@@ -84,7 +83,7 @@ impl Survivor {
         Box::pin(self.watch.next()).await.map(drop)
     }
 
-    async fn try_lock(&self, name: &str) -> Result<Option<Lock<SimPlatform>>, StateError> {
+    async fn try_lock(&self, name: &str) -> Result<Option<Lock>, StateError> {
         match self.program.lock(name).wait(Duration::ZERO).await {
             Err(StateError::LocksPaused { .. }) => Ok(None),
             answer => answer.map(Some),

@@ -12,7 +12,7 @@ use unibus_client::e2e::Sealer;
 use unibus_client::internal::open_sealed;
 use unibus_client::proto::files::Identity;
 use unibus_client::state::{RoomState, StateError, When};
-use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions, TokioPlatform};
+use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, SubscribeOptions};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 use unibus_sim::clients::backups;
@@ -198,7 +198,7 @@ struct Member {
     /// Private keys: the user's, and the two of the device.
     secrets: Vec<Vec<u8>>,
     client: Client,
-    sealer: Sealer<TokioPlatform>,
+    sealer: Sealer,
 }
 
 impl Member {

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use unibus_client::e2e::{BackupStatus, RecoveryKey, Sealer, SharedKeyrings};
-use unibus_client::{Client, ErrorCode, TokioPlatform};
+use unibus_client::{Client, ErrorCode};
 use unibus_proto::id::DeviceId;
 
 use crate::base::exit::{Failure, Result};
@@ -68,7 +68,7 @@ async fn run_backup_command(command: &KeyBackupCommand, global: &Global, out: Ou
     }
 }
 
-async fn create_key_backup(sealer: &Sealer<TokioPlatform>, replace: bool, out: Output) -> Result<()> {
+async fn create_key_backup(sealer: &Sealer, replace: bool, out: Output) -> Result<()> {
     let step = "create a backup";
     if let Some(before) = sealer.backup().await.during(step)?.filter(|_| !replace) {
         let message = format!("{step}: a key backup already exists, created at {}", rfc3339(before.created_ms));
@@ -98,7 +98,7 @@ fn read_recovery_key() -> Result<RecoveryKey> {
     text.parse().map_err(|error| Failure::usage(format!("{step}: {error}")))
 }
 
-async fn restore_key_backup(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, out: Output) -> Result<()> {
+async fn restore_key_backup(sealer: &Sealer, key: &RecoveryKey, out: Output) -> Result<()> {
     let restored = sealer.restore_backup(key).await.during("restore the backup")?;
     let (new, known, refused) = (restored.new, restored.known, restored.refused);
     let words = format!("{} restored, {known} known before", count(new.into(), "key"));
@@ -117,7 +117,7 @@ async fn restore_key_backup(sealer: &Sealer<TokioPlatform>, key: &RecoveryKey, o
     Ok(())
 }
 
-async fn update_key_backup(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
+async fn update_key_backup(sealer: &Sealer, out: Output) -> Result<()> {
     let step = "update the backup";
     match sealer.backup().await.during(step)? {
         Some(backup) if backup.missing.is_some() => {}
@@ -131,7 +131,7 @@ async fn update_key_backup(sealer: &Sealer<TokioPlatform>, out: Output) -> Resul
     print_backup_status(sealer, out).await
 }
 
-async fn print_backup_status(sealer: &Sealer<TokioPlatform>, out: Output) -> Result<()> {
+async fn print_backup_status(sealer: &Sealer, out: Output) -> Result<()> {
     let found = sealer.backup().await.during("read the backup")?;
     out.json_or_text("key_backup", || backup_status_json(found.as_ref()), || backup_status_text(found.as_ref()))
 }

@@ -7,7 +7,7 @@ use futures::future::Either;
 use unibus_client::e2e::AckFuture;
 use unibus_client::{
     Client, Error, ErrorCode, Item, Message, Messages, Publisher, Receipt, RoomPublisher, Start, SubscribeOptions,
-    Subscription, TokioPlatform,
+    Subscription,
 };
 use unibus_proto::subject::{Subject, SubjectFilter};
 
@@ -46,7 +46,7 @@ impl Sender {
 
 /// A benchmark's subscription, to either plaintext or encrypted rooms.
 pub enum Receiver {
-    Plain(Box<Subscription<TokioPlatform>>),
+    Plain(Box<Subscription>),
     Encrypted(Box<Messages>),
 }
 
