@@ -147,9 +147,9 @@ use transport::platform::SharedPlatform;
 pub use transport::platform::{BoxError, Connection, Platform, TokioPlatform};
 pub use transport::trace::{in_same_trace, in_trace};
 pub use transport::vitals::{ConnectionChange, ConnectionEvent, ConnectionState};
-#[doc(hidden)]
-pub use unibus_machine::Certified;
 pub use unibus_proto as proto;
+#[doc(hidden)]
+pub use unibus_trust::Certified;
 pub use work::consumer::{Consumer, ConsumerUpdate, Fetched};
 pub use work::rooms_consumer::RoomsConsumer;
 pub use work::{

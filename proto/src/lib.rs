@@ -27,6 +27,8 @@ pub mod delivery;
 #[doc(hidden)]
 pub mod ended;
 pub mod feature;
+#[doc(hidden)]
+pub mod fields;
 #[cfg(feature = "hash")]
 pub mod file_hash;
 #[cfg(feature = "files")]
@@ -57,6 +59,8 @@ pub mod state;
 pub mod stored;
 pub mod subject;
 pub mod timetable;
+#[doc(hidden)]
+pub mod validate;
 pub mod version;
 pub mod warning;
 mod wire;

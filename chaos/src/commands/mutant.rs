@@ -121,7 +121,7 @@ impl Mutant {
     #[cfg(feature = "mutants")]
     pub fn plant(self) -> Result<(), String> {
         // Each crate knows its own bugs.
-        unibus_machine::mutants::enable(&name(self));
+        unibus_trust::mutants::enable(&name(self));
         unibus_raft_store::mutants::enable(name(self).leak());
         Ok(())
     }

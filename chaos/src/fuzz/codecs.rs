@@ -5,7 +5,6 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use prost::Message;
 use unibus_broker::cluster::peer::frame::FrameDecoder;
-use unibus_machine::verify_certificates;
 use unibus_proto::delivery::{cut_chunk, entry_at, sequence_of};
 use unibus_proto::v1::{
     AppendRosterRequest, CreateRoomRequest, Delivery, DeliveryBatch, DeviceBundle, DeviceList, GetCertificatesResponse,
@@ -14,6 +13,7 @@ use unibus_proto::v1::{
 use unibus_proto::{log, peer};
 use unibus_raft_store::codec;
 use unibus_raft_store::wal::frame;
+use unibus_trust::verify_certificates;
 
 use super::CLUSTER;
 

@@ -135,7 +135,7 @@ fn shrink(route: Route) -> Result<Route, String> {
 
 #[cfg(feature = "mutants")]
 fn plant(name: &str) -> Result<(), String> {
-    unibus_machine::mutants::enable(name);
+    unibus_trust::mutants::enable(name);
     Ok(())
 }
 

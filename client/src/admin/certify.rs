@@ -2,7 +2,6 @@
 
 use std::slice;
 
-use unibus_machine::{Certified, passes_through};
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
@@ -13,6 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
+use unibus_trust::{Certified, passes_through};
 
 use super::ending::{certificate_of, common_rights};
 use crate::Reason;

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use unibus_machine::{Certified, is_void, passes_through, signer_ids, verify_invitation_path, verify_key_change};
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::files::Root;
 use unibus_proto::id::{DeviceId, Handle};
@@ -14,6 +13,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, KeyEnd, KeyEndExtent, Signed, User, UserCertificate, UserStatus};
+use unibus_trust::{Certified, is_void, passes_through, signer_ids, verify_invitation_path, verify_key_change};
 
 use super::certify::{Purpose, unsigned_certificate};
 use crate::rpc::certificates::{first_certificate, root_bytes};

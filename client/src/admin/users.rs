@@ -3,7 +3,6 @@
 //! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
 //! sign them, it fails before changing anything.
 
-use unibus_machine::{Certified, verify_key_change};
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
@@ -11,6 +10,7 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
+use unibus_trust::{Certified, verify_key_change};
 
 use super::certify::unsigned_certificate;
 use super::ending::{certificate_of, common_rights};

@@ -13,12 +13,12 @@ use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
+use unibus_trust::Roster;
 
 use super::backup::saved::BackedUpRoom;
 use super::messages::inbound::InboundSession;
 use super::store::{KeyStore, Records, Store};
 use super::trust::people::GuestCache;
-use super::trust::roster::Roster;
 use super::{Refusal, Trust};
 use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
 
@@ -316,7 +316,10 @@ impl Sealer {
             return Ok(None);
         }
         let stands = |state: &SealerState| {
-            state.rosters.get(&change.room_id).is_some_and(|roster| roster.confirms_change(change))
+            state
+                .rosters
+                .get(&change.room_id)
+                .is_some_and(|roster| roster.confirms_change(&change.entry, change.sequence))
         };
         if let Some(roster) = state.rosters.get_mut(&change.room_id)
             && change.event.as_ref().is_some_and(|event| event.height == roster.next_height())

@@ -15,6 +15,7 @@ use unibus_proto::code::{GrpcCode, Outcome, Retry};
 use unibus_proto::id::NodeId;
 use unibus_proto::reason::{METADATA_KEY, Reasons};
 use unibus_proto::v1;
+use unibus_trust::RosterError;
 
 pub use unibus_proto::code::ErrorCode;
 
@@ -218,6 +219,12 @@ impl fmt::Display for Error {
 }
 
 impl std::error::Error for Error {}
+
+impl From<RosterError> for Error {
+    fn from(error: RosterError) -> Self {
+        Self::new(ErrorCode::Corrupt, error.to_string())
+    }
+}
 
 impl From<Status> for Error {
     fn from(status: Status) -> Self {

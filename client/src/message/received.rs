@@ -55,6 +55,12 @@ pub struct Received {
 }
 
 impl Received {
+    /// Returns the sequence at which the message is checked against the roster. For an ephemeral message it is
+    /// `u64::MAX`, so that the newest roster applies.
+    pub(crate) fn roster_sequence(&self) -> u64 {
+        if self.ephemeral { u64::MAX } else { self.sequence.0 }
+    }
+
     /// Returns the value of the last header with this name.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.iter().rfind(|header| header.name == name).map(|header| &*header.value)

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use unibus_machine::{signer_ids, verify_invitation};
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
@@ -11,6 +10,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     ActorProof, DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, StateKind, UserCertificate, UserRole, UserStatus,
 };
+use unibus_trust::{signer_ids, verify_invitation};
 
 use crate::admin::ending::certified_key;
 use crate::bus::{Unibus, parse_subject};

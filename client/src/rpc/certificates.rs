@@ -1,7 +1,6 @@
 //! Fetches certificates, and verifies them against the root in the client's credentials.
 
 use bytes::Bytes;
-use unibus_machine::{CertificateError, Certified, is_void, mutants, signer_ids, verify_certificates, verify_create};
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
@@ -10,6 +9,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolicy, RosterEvent};
+use unibus_trust::{CertificateError, Certified, is_void, mutants, signer_ids, verify_certificates, verify_create};
 
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;

@@ -1,10 +1,10 @@
 //! Learns the ends of keys from the nodes. Answers about rosters and certificates carry a short hash of the nodes' set,
 //! so a client asks only when there is news.
 
-use unibus_machine::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
+use unibus_trust::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
 
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;

@@ -218,7 +218,7 @@ impl Client {
 
         let mut room = answer.room.unwrap_or_default();
         if let Some(pins) = self.pins.as_ref().filter(|_| policy.encrypt || policy.sign)
-            && !unibus_machine::mutants::is("own-room-unpinned")
+            && !unibus_trust::mutants::is("own-room-unpinned")
         {
             let creation = v1::RosterEntry { event: Some(event), actor: Some(actor), sequence: 0 };
             pins.record_creation(id, creation, room.history).await?;

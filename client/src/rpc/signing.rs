@@ -83,7 +83,7 @@ impl RosterChain {
             }),
             _ => None,
         }?;
-        chain.ended_devices.extend(unibus_machine::devices_ended_by(&event));
+        chain.ended_devices.extend(unibus_trust::devices_ended_by(&event));
         chain.admin_keys.extend(appoints.then_some((event.subject_user, event.subject_key_fingerprint)));
         Some(chain)
     }
@@ -143,7 +143,7 @@ impl Client {
             ))
         })?;
         if let Some(subject) = subject.filter(|subject| **subject != chain.subject)
-            && !unibus_machine::mutants::is("other-room-signed")
+            && !unibus_trust::mutants::is("other-room-signed")
         {
             return Err(node_lie_error(format!(
                 "a node reports room {id} for {subject}, but that room was created as {}",

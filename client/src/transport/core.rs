@@ -150,7 +150,7 @@ impl Core {
     /// Returns the time to put into signed documents: that of this machine's clock, in milliseconds since the Unix
     /// epoch.
     pub fn signing_ms(&self) -> u64 {
-        if unibus_machine::mutants::is("node-time-signed") {
+        if unibus_trust::mutants::is("node-time-signed") {
             return self.cluster_ms();
         }
         self.platform.wall_ms()

@@ -28,8 +28,9 @@ const LAYERS: [&str; 18] = [
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The folders with the product's Rust and Go code.
-const PRODUCT: [&str; 9] = [
+const PRODUCT: [&str; 10] = [
     "proto/src",
+    "proto/trust/src",
     "raft-store/machine/src",
     "raft-store/src",
     "broker/core/src",

@@ -53,58 +53,47 @@
 //! | `state/` | keys, locks and schedules |
 //! | `invariants/` | the checks of all rows, for tests and the simulator |
 //!
-//! A node runs the public checks ([`verify_create`], [`verify_roster`], [`verify_bundle`], [`verify_device_list`])
-//! before it proposes a command. That stage is called *admission*.
+//! The checks of signed documents that devices repeat are in [`unibus_trust`]. A node runs them, [`verify_roster`] and
+//! [`verify_device_list`] before it proposes a command. That stage is called *admission*.
 
 mod apply;
 mod backlog;
 mod batch;
-mod certificate;
 mod consumer;
 mod deletion;
 mod e2e;
 mod event;
 mod expiry;
-mod fields;
 mod invariants;
 #[doc(hidden)]
 pub mod level;
 mod limits;
 mod meta;
-pub mod mutants;
 mod publish;
 mod request;
 mod room;
 mod rows;
-mod signatures;
 mod state;
 mod step;
 mod views;
 
+use unibus_proto::fields;
+
 pub use apply::Machine;
 pub use backlog::is_search;
-pub use certificate::{CertificateError, Certified, verify_certificates};
-#[doc(hidden)]
-pub use certificate::{
-    has_entitled_signer, is_void, learn_key_ends, passes_through, signer_ids, verify_invitation_path, verify_key_end,
-};
 pub use consumer::KEYS_AHEAD_MAX;
 pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
-pub use e2e::keyring::{VerifiedKeyring, takes_guests, uses_keyrings, verify_keyring};
+pub use e2e::keyring::takes_guests;
 pub use event::{Applied, Entry, Event, StoredDelivery};
 pub use limits::Limits;
-pub use meta::device::{DeviceListChange, VerifiedDevice, verify_bundle, verify_device_list};
-pub use meta::invitation::verify_invitation;
+pub use meta::device::{DeviceListChange, verify_device_list};
 pub use meta::spare::{healing_obstacle, is_superseded, spare_holder};
-pub use meta::user::{LOCAL_ACTOR, verify_key_change};
-pub use publish::ids::check_id;
-pub use publish::signature::{not_signed, verify_message};
-pub use publish::{bad_size, sealed_with};
+pub use meta::user::LOCAL_ACTOR;
+pub use publish::sealed_with;
+pub use publish::signature::not_signed;
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
 pub use room::action::{Action, Refusal};
-#[doc(hidden)]
-pub use room::ended_devices::devices_ended_by;
 pub use room::is_ephemeral;
-pub use room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
+pub use room::roster::verify_roster;
 pub use rows::{MemoryRows, Rows, key};
-pub use state::{StateDeadlines, check_write};
+pub use state::StateDeadlines;

@@ -10,11 +10,11 @@ use unibus_proto::log::Reply;
 use unibus_proto::row::RequestRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::Reject;
+use unibus_trust::mutants;
 
 use crate::fields::{invalid, reject, require};
 use crate::key::Key;
 use crate::meta::audit::{self, AuditedCommand};
-use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 

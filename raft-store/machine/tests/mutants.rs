@@ -4,7 +4,7 @@
 mod common;
 
 use common::{Log, Person, publish};
-use unibus_machine::mutants;
+use unibus_trust::mutants;
 
 #[test]
 fn hash_order_makes_replicas_differ() {

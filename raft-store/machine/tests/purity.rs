@@ -37,7 +37,7 @@ fn cargo(args: &[&str]) -> std::process::Output {
 
 #[test]
 fn no_dependency_reads_clock_disk_net_or_randomness() {
-    for package in ["unibus-machine", "unibus-proto"] {
+    for package in ["unibus-machine", "unibus-trust", "unibus-proto"] {
         let output = cargo(&["tree", "-p", package, "-e", "normal", "--prefix", "none"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let tree = String::from_utf8(output.stdout).unwrap();

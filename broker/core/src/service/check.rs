@@ -91,7 +91,11 @@ pub(super) fn validate_publish_size(request: &PublishRequest) -> Outcome<()> {
             "upload_change: found beside messages or on a stream; change an upload in a call of its own",
         ));
     }
-    request.messages.iter().filter_map(|message| message.id.as_deref()).try_for_each(unibus_machine::check_id)?;
+    request
+        .messages
+        .iter()
+        .filter_map(|message| message.id.as_deref())
+        .try_for_each(unibus_proto::validate::check_id)?;
     let bytes: usize = request.messages.iter().map(|message| message.body.len() + headers_bytes(message)).sum();
     if bytes > BATCH_BYTES_MAX {
         return Err(Failure::invalid(format!(

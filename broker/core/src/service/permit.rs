@@ -8,7 +8,7 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures::future::maybe_done;
-use unibus_machine::{AccessTarget, RoomAccess, decide, other_key, takes_guests, uses_keyrings};
+use unibus_machine::{AccessTarget, RoomAccess, decide, other_key, takes_guests};
 pub(super) use unibus_machine::{Action, Refusal};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
@@ -19,6 +19,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{CheckAccessResponse, Right, Room, RoomRef, UserRole, UserStatus, room_ref};
 use unibus_raft_store::env::Env;
+use unibus_trust::uses_keyrings;
 
 use crate::service::{Caller, Failure, Outcome, Service};
 

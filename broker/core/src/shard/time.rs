@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use unibus_machine::mutants::{EXPIRED_DELIVERED, SLOWER_CLOCK_STARTS};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId, RoomId};
 use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::mutants;
+use unibus_trust::mutants::{EXPIRED_DELIVERED, SLOWER_CLOCK_STARTS};
 
 use super::{Shards, clock};
 use crate::cluster::peer::exchange::Peers;
@@ -57,7 +57,7 @@ impl<E: Env> Shards<E> {
     /// Returns the log time by which this node decides whether a message has expired, in Unix milliseconds.
     pub(crate) fn expiry_clock_ms(&self, group: GroupId) -> u64 {
         let Ok(slot) = self.slot(group) else { return 0 };
-        if unibus_machine::mutants::is(EXPIRED_DELIVERED) && clock::is_ahead(self.log_time_now(group), self.time_ms()) {
+        if unibus_trust::mutants::is(EXPIRED_DELIVERED) && clock::is_ahead(self.log_time_now(group), self.time_ms()) {
             return 0;
         }
         slot.clock.reached(self.since_boot(), slot.group.view(|machine| machine.log_time()))
@@ -132,7 +132,7 @@ impl<E: Env> Shards<E> {
         let log_ms = self.group(group)?.view(|machine| machine.log_time());
         let lag_ms = clock::doubt(latest_ms, earliest_ms.max(log_ms));
         if lag_ms <= duration_ms / DURATION_ERROR_DIVISOR {
-            return Ok(if unibus_machine::mutants::is(SLOWER_CLOCK_STARTS) { 0 } else { lag_ms });
+            return Ok(if unibus_trust::mutants::is(SLOWER_CLOCK_STARTS) { 0 } else { lag_ms });
         }
         let message = format!(
             "group {group}: the clocks of the running nodes differ by {} s, and no majority has agreed on the time since \

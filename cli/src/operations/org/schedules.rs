@@ -104,7 +104,7 @@ impl Schedule {
             content: Some(StateContent { terms: Some(terms), body, ..StateContent::default() }),
             ..WriteStateRequest::default()
         };
-        unibus_machine::check_write(&request).map_err(|reject| reject.message)
+        unibus_proto::validate::check_write(&request).map_err(|reject| reject.message)
     }
 
     fn compile_timing(&self) -> std::result::Result<When, String> {

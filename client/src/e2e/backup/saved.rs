@@ -7,9 +7,9 @@ use bytes::Bytes;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomMember, StateEntry};
+use unibus_trust::Roster;
 
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::roster::Roster;
 use crate::e2e::{Refusal, SavedKeys};
 use crate::{Error, ErrorCode};
 

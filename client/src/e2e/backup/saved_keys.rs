@@ -8,8 +8,7 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, GroupId, RoomId};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{GetKeyringResponse, ReadRosterResponse};
-
-use crate::e2e::trust::roster::Roster;
+use unibus_trust::Roster;
 
 /// The encrypted keys and the signed membership history of one room, read from a backup of the cluster in order to
 /// decrypt the room's messages. They are verified like those that a node sends.

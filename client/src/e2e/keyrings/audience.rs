@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
-use unibus_machine::mutants;
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
@@ -12,12 +11,12 @@ use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{
     AudienceMember, DeviceBundle, GetAudienceRequest, GetAudienceResponse, KeyringTerms, RoomInvitationProof,
 };
+use unibus_trust::{Roster, mutants};
 
 use super::keyring::ReaderKey;
 use crate::e2e::letters::recipients::ReportedMember;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
-use crate::e2e::trust::roster::Roster;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The maximum number of attempts to get a consistent view of a room's signed membership history and its members'

@@ -7,10 +7,10 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Room, Signed};
+use unibus_trust::Roster;
 
 use super::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::roster::Roster;
 use crate::rpc::rooms::is_guest_in;
 use crate::transport::nodes::Target;
 use crate::{Error, ErrorCode, RoomKey};

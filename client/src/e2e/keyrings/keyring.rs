@@ -10,7 +10,6 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use ed25519_dalek::SigningKey;
 use prost::Message;
 use ring::hkdf;
-use unibus_machine::{VerifiedKeyring, verify_keyring};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::signed::sha256;
@@ -19,6 +18,7 @@ use unibus_proto::v1::{
     self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StoredKeyring, Wrap,
     WrappedSecret,
 };
+use unibus_trust::{VerifiedKeyring, verify_keyring};
 use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, PreKeyMessage, SessionConfig};
 use zeroize::Zeroizing;

@@ -5,6 +5,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
+use unibus_trust::Roster;
 
 use super::giving::{KeyringCursor, roster_event_of};
 use super::keyring::Keyring;
@@ -12,7 +13,6 @@ use crate::Reason;
 use crate::e2e::messages::signed::signed_pin_record_name;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::trust::pins::room_pin_record_name;
-use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::{Error, ErrorCode};
 

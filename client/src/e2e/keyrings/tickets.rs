@@ -9,12 +9,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
+use unibus_trust::Roster;
 
 use super::keyring::{Keyring, LockedKeyring};
 use crate::e2e::Refusal;
 use crate::e2e::messages::reading::session_cache_key;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::roster::Roster;
 use crate::{Error, Received, RoomKey};
 
 /// The maximum number of keyrings that a reader caches. The same limit applies to the keyrings that it failed to open.

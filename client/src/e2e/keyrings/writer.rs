@@ -10,12 +10,12 @@ use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
+use unibus_trust::Roster;
 
 use super::audience::Audience;
 use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::ended::load_ended_keys;
-use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::{Error, ErrorCode};
 

@@ -7,6 +7,7 @@ use prost::Message as _;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
+use unibus_trust::Roster;
 
 use super::sessions;
 use crate::e2e::backup::room_keys;
@@ -15,7 +16,6 @@ use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::Roster;
 use crate::{Error, ErrorCode};
 
 /// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier

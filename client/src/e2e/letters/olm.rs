@@ -6,11 +6,11 @@ use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use unibus_machine::verify_bundle;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId};
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, DeviceName, Mail, OneTimeKey, PublishKeysRequest, PublishKeysResponse, Signed};
+use unibus_trust::verify_bundle;
 use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, AccountPickle, InboundCreationResult, OlmMessage, PreKeyMessage, SessionConfig};
 

@@ -12,6 +12,7 @@ use prost::Message as _;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::SealedBody;
+use unibus_trust::Roster;
 
 use super::history;
 use super::recipients::Recipient;
@@ -23,7 +24,6 @@ use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::messages::seen::SessionPlace;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::Roster;
 use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 

@@ -14,6 +14,7 @@ use futures::future::{Either, select, try_join_all};
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason, device_letter::Content};
+use unibus_trust::Roster;
 
 use super::olm::{OlmAccount, OlmRoute};
 use super::recipients::Recipient;
@@ -22,7 +23,6 @@ use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::{Roster, roster_sequence_of};
 use crate::{Error, ErrorCode, Received, Situation};
 
 /// Pause before the same key is requested again.
@@ -175,7 +175,7 @@ impl Sealer {
     pub(in crate::e2e) fn should_have_key(&self, state: &SealerState, message: &Received) -> bool {
         let own = self.client.identity();
         let is_meant = |roster: &Roster| {
-            let was_member = roster.role_and_key_at(own.handle.as_str(), roster_sequence_of(message)).is_some();
+            let was_member = roster.role_and_key_at(own.handle.as_str(), message.roster_sequence()).is_some();
             (was_member && own.created_ms <= message.time_ms) || roster.policy().share_history
         };
         state.rosters.get(&message.room_id).is_some_and(is_meant) && message.device != own.device_id()

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
+use unibus_trust::Roster;
 
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
-use crate::e2e::trust::roster::Roster;
 use crate::{Error, ErrorCode};
 
 /// A room member's device, to which this device sends the room's session keys in encrypted device-to-device messages

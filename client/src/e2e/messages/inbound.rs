@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use unibus_machine::verify_bundle;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     DeviceLetter, DeviceName, Header, RoomKey, RoomRole, SealedBody, SealedContent, SessionCert, SessionKey, SharedKey,
     Signed,
 };
+use unibus_trust::{Roster, verify_bundle};
 use vodozemac::megolm::{
     DecryptedMessage, DecryptionError, ExportedSessionKey, InboundGroupSession, InboundGroupSessionPickle,
     MegolmMessage, SessionConfig, SessionKey as MegolmKey,
@@ -22,7 +22,6 @@ use super::hash::hash_parts;
 use super::run::{self, PairCache};
 use super::seen::{SeenMessages, SessionPlace, ShortHash, Sighting};
 use crate::e2e::Refusal;
-use crate::e2e::trust::roster::Roster;
 
 pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::v1::{DeviceName, Header, Run, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
+use unibus_trust::Roster;
 use vodozemac::megolm::{GroupSession, GroupSessionPickle, SessionConfig};
 
 use super::attached::SplitBody;
@@ -17,7 +18,6 @@ use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
 use super::seen::SessionPlace;
 use crate::Error;
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::Roster;
 
 /// The number of messages after which an encryption session is replaced. In a large room the limit is instead
 /// [`MESSAGES_PER_DEVICE`] times the number of devices that have the key. The cost per message of distributing new keys

@@ -12,6 +12,7 @@ use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
 };
+use unibus_trust::Roster;
 
 use super::inbound::{Hex, InboundSession, ReportedMessage};
 use crate::e2e::Refusal;
@@ -21,7 +22,6 @@ use crate::e2e::letters::{history, questions};
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::e2e::store::Records;
-use crate::e2e::trust::roster::{Roster, roster_sequence_of};
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.
@@ -175,8 +175,8 @@ impl Sealer {
     /// has ended, differs from the one that this device knows, or is unknown and not certified.
     async fn is_unverified_guest(&self, state: &SealerState, message: &Received) -> Result<bool, Error> {
         let is_guest = |roster: &Roster| {
-            roster.takes_guests_at(roster_sequence_of(message))
-                && roster.role_and_key_at(&message.user, roster_sequence_of(message)).is_none()
+            roster.takes_guests_at(message.roster_sequence())
+                && roster.role_and_key_at(&message.user, message.roster_sequence()).is_none()
         };
         if !state.rosters.get(&message.room_id).is_some_and(is_guest) {
             return Ok(false);
@@ -477,7 +477,7 @@ fn open_with_loaded_keys(
     sealed: &SealedBody,
     now_ms: u64,
 ) -> Result<Bytes, Refusal> {
-    let read_from = state.read_range_start(message.room_id, roster_sequence_of(message));
+    let read_from = state.read_range_start(message.room_id, message.roster_sequence());
     let (Some(opening), Some(roster)) = (state.inbound_sessions.get_mut(id), state.rosters.get(&message.room_id))
     else {
         return Err(Refusal::KeyPending);
@@ -488,7 +488,7 @@ fn open_with_loaded_keys(
     }
     let shown = ReportedMessage {
         room: message.room_id,
-        sequence: roster_sequence_of(message),
+        sequence: message.roster_sequence(),
         ephemeral_now_ms: message.ephemeral.then_some(now_ms),
         user: &message.user,
         device: &message.device.0,

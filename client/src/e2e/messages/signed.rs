@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use unibus_machine::verify_message;
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::message_signature::Content;
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{MessageSignature, RoomRole};
+use unibus_trust::{Roster, verify_message};
 
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
 use super::reading::Opened;
@@ -16,7 +16,6 @@ use crate::Reason;
 use crate::e2e::Refusal;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
-use crate::e2e::trust::roster::{Roster, roster_sequence_of};
 use crate::{Error, ErrorCode, Received};
 
 /// The name prefix of the key store's records that remember which signed room each subject belongs to.
@@ -64,7 +63,7 @@ impl SignedRooms {
             }
         }
         let places = self.sequences_by_run.entry(name).or_default();
-        let place = roster_sequence_of(message);
+        let place = message.roster_sequence();
         if let Some(first) = places.get(&signature.counter) {
             return message.ephemeral || *first != place;
         }
@@ -180,8 +179,8 @@ fn verify_message_signature(
     if message.ephemeral == roster.policy().persist {
         return Err(Refusal::Forged);
     }
-    match roster.role_and_key_at(&message.user, roster_sequence_of(message)) {
-        _ if roster.has_ended_device(&message.device.0, roster_sequence_of(message)) => Err(Refusal::GhostSender),
+    match roster.role_and_key_at(&message.user, message.roster_sequence()) {
+        _ if roster.has_ended_device(&message.device.0, message.roster_sequence()) => Err(Refusal::GhostSender),
         Some((role, pinned)) if role >= RoomRole::Member && pinned == fingerprint => Ok(signature),
         _ => Err(Refusal::GhostSender),
     }

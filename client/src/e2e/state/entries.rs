@@ -6,20 +6,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_machine::verify_bundle;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::KEYRINGS_PER_DAY_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::Place;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
+use unibus_trust::{Roster, verify_bundle};
 
 use crate::e2e::Refusal;
 use crate::e2e::keyrings::giving::SharedState;
 use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::trust::roster::Roster;
 use crate::e2e::trust::rosters;
 use crate::transport::platform::random;
 use crate::{Error, ErrorCode};

@@ -51,13 +51,13 @@ use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
+use unibus_trust::Roster;
 
 use super::Refusal;
 use super::messages::attached::SplitBody;
 use super::messages::inbound::{InboundSession, ReportedMessage};
 use super::messages::outbound::OutboundSession;
 use super::messages::seen::SessionPlace;
-use super::trust::roster::Roster;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const ROOM: RoomId = RoomId([1; 16]);
@@ -130,7 +130,8 @@ impl Events {
 
     pub fn roster(&self) -> Result<Roster, crate::Error> {
         let mut roster = Roster::new(ROOM, CLUSTER);
-        roster.extend(self.0.clone()).map(|()| roster)
+        roster.extend(self.0.clone())?;
+        Ok(roster)
     }
 }
 

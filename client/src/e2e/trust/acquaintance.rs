@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
-use unibus_machine::{VerifiedDevice, verify_bundle, verify_key_change};
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed, User};
+use unibus_trust::{VerifiedDevice, verify_bundle, verify_key_change};
 
 use super::trail::PinTrail;
 use crate::Reason;

@@ -8,8 +8,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 use unibus_proto::warning::WarningCode;
+use unibus_trust::Roster;
 
-use super::roster::Roster;
 use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::store::Store;

@@ -1,12 +1,11 @@
 //! Keeps the ends of keys in the key store, and withholds room keys from what has ended.
 
-use unibus_machine::mutants;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::warning::WarningCode;
+use unibus_trust::{Roster, mutants};
 
 use super::acquaintance::VerifiedDevices;
-use super::roster::Roster;
 use crate::Reason;
 use crate::e2e::sealer::Sealer;
 use crate::e2e::store::Records;

@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use unibus_machine::verify_invitation;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
@@ -15,8 +14,8 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     Acceptance, ActorProof, Invitation, Room, RoomInvitation, RoomInvitationProof, RoomRole, Signed, UserCertificate,
 };
+use unibus_trust::{Roster, verify_invitation};
 
-use super::roster::Roster;
 use crate::admin::certify::unsigned_certificate;
 use crate::e2e::Trust;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 use parking_lot::Mutex;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::warning::WarningCode;
+use unibus_trust::Roster;
 
-use super::roster::Roster;
 use crate::e2e::sealer::Sealer;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

@@ -11,6 +11,5 @@ pub(super) mod people;
 pub(super) mod pins;
 pub(super) mod plaintext;
 pub(super) mod readers;
-pub(super) mod roster;
 pub(super) mod rosters;
 pub(super) mod trail;

@@ -11,10 +11,10 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
+use unibus_trust::Roster;
 
 use super::acquaintance::Acquaintance;
 use super::pins::room_pin_record_name;
-use super::roster::Roster;
 use super::rosters;
 use crate::e2e::messages::signed::signed_pin_record_name;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};

@@ -9,11 +9,11 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
+use unibus_trust::{Lineage, Roster};
 
 use super::acquaintance::VerifiedDevices;
 use super::file::PinnedRoom;
 use super::plaintext::former_room_record_name;
-use super::roster::{Lineage, Roster};
 use super::rosters;
 use crate::e2e::Trust;
 use crate::e2e::messages::signed::{self, signed_pin_record_name};

@@ -6,8 +6,8 @@ use unibus_proto::id::RoomId;
 use unibus_proto::reason::phrase::{NODE_LIES, WAS_ENCRYPTED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
+use unibus_trust::Lineage;
 
-use super::roster::Lineage;
 use super::trail::is_in_lost_period;
 use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};

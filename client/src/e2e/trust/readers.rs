@@ -8,8 +8,8 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, UserStatus};
+use unibus_trust::Roster;
 
-use super::roster::Roster;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::signing::node_lie_error;
 use crate::{Error, ErrorCode};

@@ -17,11 +17,11 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
+use unibus_trust::{Lineage, Roster};
 
 use super::ended::load_ended_keys;
 use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
-use super::roster::{Lineage, Roster};
 use super::trail::{PinTrail, is_in_lost_period};
 use crate::Reason;
 use crate::e2e::messages::outbound::OutboundSession;

@@ -6,13 +6,13 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use unibus_machine::mutants;
 use unibus_proto::delivery::{entry_at, sequence_of, time_ms_of};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::{Sequence, is_same_history};
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{self, CaughtUp, DeliveryBatch, Restore, RoomPosition, SubscribeRequest};
+use unibus_trust::mutants;
 
 use super::Start;
 use super::entry::{EntryRun, malformed_error};

@@ -7,13 +7,13 @@ use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, FailureReason, Reject, Settlement};
+use unibus_trust::mutants;
 
 use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
 use super::{dead, in_order, lease, rate};
 use crate::fields::invalid;
 use crate::level::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::limits::Limits;
-use crate::mutants;
 use crate::rows::Rows;
 use crate::step::Step;
 

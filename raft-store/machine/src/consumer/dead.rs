@@ -11,12 +11,12 @@ use std::ops::Range;
 use unibus_proto::row::{ConsumerRow, DeadRow, FailureRow, RoomRow, ShelfRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
+use unibus_trust::mutants;
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::unacked::end_sequence;
 use super::{ConsumerId, settled_range};
 use crate::key::Key;
-use crate::mutants;
 use crate::rows::{self, Rows};
 
 /// Maximum number of dead letters that one command deletes because their messages are gone, or that one fetch skips.

@@ -6,12 +6,12 @@
 
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::row::{ConsumerRow, RoomRow};
+use unibus_trust::mutants;
 
 use super::cursor::Cursor;
 use super::{ConsumerId, read_room_consumers};
 use crate::apply::Machine;
 use crate::key::Key;
-use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 

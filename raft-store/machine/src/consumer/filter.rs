@@ -11,6 +11,7 @@ use unibus_proto::principal::Principal;
 use unibus_proto::row::{ConsumerRow, FilterRow, RoomRow, SweepRow};
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerChange, FilterConsumer, Reject, RoomRole};
+use unibus_trust::mutants;
 
 use super::cursor::Cursor;
 use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
@@ -19,7 +20,6 @@ use crate::apply::Machine;
 use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::level::WORK_QUEUES_LEVEL;
-use crate::mutants;
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

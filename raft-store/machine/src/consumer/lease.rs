@@ -8,6 +8,7 @@ use unibus_proto::log::HandedOut;
 use unibus_proto::row::{ConsumerRow, GroupRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{Reject, SequenceRange, Settlement};
+use unibus_trust::mutants;
 
 use super::cursor::Cursor;
 use super::dead::DeadLetterShelf;
@@ -15,7 +16,6 @@ use super::overflow::Overflow;
 use super::unacked::end_sequence;
 use super::{ConsumerId, settled_range};
 use crate::fields::require_at_most;
-use crate::mutants;
 use crate::rows::Rows;
 
 /// Minimum time for which a lease outlasts an outage, so that its worker can reconnect and renew it.

@@ -42,6 +42,7 @@ use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, Co
 use unibus_proto::row::{ConsumerRow, RoomRow};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{AckResponse, PutConsumerResponse, Reject, SequenceRange, Settlement};
+use unibus_trust::{mutants, room_closed_error};
 
 pub(crate) use self::check::check_invariants;
 use self::cursor::Cursor;
@@ -54,7 +55,6 @@ use crate::fields::{invalid, parse, reject, require, require_at_most, room_not_f
 use crate::key::{self, Key, ordinal};
 use crate::level::LEASES_LEVEL;
 use crate::meta::recovery;
-use crate::mutants;
 use crate::room::retention::{self, DeletionBudget};
 use crate::room::{access, closing, is_ephemeral, spans};
 use crate::rows::{self, Rows};
@@ -95,7 +95,7 @@ impl ConsumerId {
         let room: Option<RoomRow> = rows::get(rows, &Key::Room(self.room));
         let may_read = |room: &RoomRow| access::rights_in_room(rows, self.room, room, self.user.as_str()).subscribe;
         let room = room.filter(may_read).ok_or_else(|| room_not_found(self.room))?;
-        require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+        require(!closing::is_closed(&room), || room_closed_error(&room))?;
         Ok(room)
     }
 

@@ -8,6 +8,7 @@ use unibus_proto::log::ConsumerRestore;
 use unibus_proto::row::{ConsumerRow, FailureRow, RoomRow, UnackedRun};
 use unibus_proto::v1::restore_consumer_request::Step as RestoreStep;
 use unibus_proto::v1::{Reject, SavedConsumer, SavedJob, Sharing};
+use unibus_trust::room_closed_error;
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::dead::{self, DeadLetterShelf};
@@ -36,7 +37,7 @@ pub(crate) fn restore_consumer<R: Rows>(
     let room_id = RoomId::from_bytes(&restore.room_id).map_err(invalid)?;
     let id = ConsumerId { room: room_id, user: parse(&saved.user)?, name: parse(&saved.name)? };
     let room: RoomRow = rows::get(step.rows, &Key::Room(room_id)).ok_or_else(|| room_not_found(room_id))?;
-    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    require(!closing::is_closed(&room), || room_closed_error(&room))?;
     require(!is_ephemeral(&room), || {
         invalid(format!("restore consumer {}: room {} is ephemeral, expected a stored room", id.name, room.subject))
     })?;

@@ -12,10 +12,10 @@ use std::ops::Range;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::JOBS_KEPT_FOR_SUCCESSOR;
 use unibus_proto::row::{ConsumerRow, RoomRow, Vacancy};
+use unibus_trust::mutants;
 
 use super::{ConsumerId, first_needed_sequence, read_room_consumers, sweep};
 use crate::backlog::count_jobs_in;
-use crate::mutants;
 use crate::room::retention::{self, DeletionBudget};
 use crate::room::{access, closing, files};
 use crate::rows::{self, Rows};

@@ -9,6 +9,7 @@ use unibus_proto::limits::ERASING_MAX;
 use unibus_proto::log::MessageErase;
 use unibus_proto::row::ErasingRow;
 use unibus_proto::v1::Reject;
+use unibus_trust::mutants;
 
 use super::{require_wipes_level, wipe};
 use crate::apply::Machine;
@@ -16,7 +17,6 @@ use crate::backlog;
 use crate::consumer;
 use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
-use crate::mutants;
 use crate::room::retention::DeletionBudget;
 use crate::room::{closing, files};
 use crate::rows::{self, Rows};

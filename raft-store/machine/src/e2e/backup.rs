@@ -10,11 +10,11 @@ use unibus_proto::limits::{BACKUP_KEY_BYTES_MAX, BACKUP_KEYS_MAX, DEVICES_PER_RE
 use unibus_proto::log::{BackupBegin, BackupPut};
 use unibus_proto::row::{DeviceListRow, KeyBackupRow};
 use unibus_proto::v1::{BackedUpKey, KeyBackup, Reject};
+use unibus_trust::verify_cached;
 
 use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key};
 use crate::rows::{self, Rows};
-use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
 /// Maximum number of keys of earlier backups that one command deletes. Deleting all at once would stall the Raft group.
@@ -26,7 +26,7 @@ pub(crate) fn begin_key_backup<R: Rows>(step: &mut Step<'_, R>, begin: BackupBeg
     let user: Handle = parse(&named.user)?;
     let owner: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str()))
         .ok_or_else(|| reject(ErrorCode::UserNotFound, format!("user {user} has no devices")))?;
-    let backup: KeyBackup = signatures::verify_cached(step.cluster, signed, &[&owner.user_key]).map_err(invalid)?;
+    let backup: KeyBackup = verify_cached(step.cluster, signed, &[&owner.user_key]).map_err(invalid)?;
     parse_hash(&backup.key_check, "check of the recovery key")?;
     let place = Key::KeyBackup(user.as_str());
     let before: KeyBackupRow = rows::get(step.rows, &place).unwrap_or_default();

@@ -12,11 +12,11 @@ use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, LETTERS_GRACE, ONE_TIME_KEYS
 use unibus_proto::log::{KeysClaim, KeysPublish};
 use unibus_proto::row::{KeyPoolRow, KeyTaker};
 use unibus_proto::v1::{ClaimKeysResponse, ClaimedKey, DeviceName, OneTimeKey, PublishKeysResponse, Reject, Signed};
+use unibus_trust::mutants;
 
 use crate::e2e::mailbox;
 use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
-use crate::mutants;
 use crate::request::run_once_per_request;
 use crate::room::epoch;
 use crate::rows::{self, Rows};

@@ -11,13 +11,13 @@ use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, MAIL_BYTES_MAX, MAILBOX_BYTE
 use unibus_proto::log::{MailSend, MailTaken};
 use unibus_proto::row::MailboxRow;
 use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse, Undelivered};
+use unibus_trust::mutants;
 
 use crate::e2e::keys::{parse_device, parse_live_device};
 use crate::fields::require_at_most;
 use crate::key::{self, Key, ordinal};
 use crate::level::ROLLBACKS_LEVEL;
 use crate::meta::recovery;
-use crate::mutants;
 use crate::request::run_once_per_request;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

@@ -15,8 +15,8 @@ use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{
     Acceptance, AuditEntry, Invitation, KeyChange, KeyEndExtent, NodeSpares, RoomInvitation, UserRole, UserStatus,
 };
+use unibus_trust::decode_certificate;
 
-use crate::certificate::decode_certificate;
 use crate::key::Key;
 use crate::meta::key_end;
 use crate::meta::user::LOCAL_ACTOR;

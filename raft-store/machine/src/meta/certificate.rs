@@ -16,11 +16,9 @@ use unibus_proto::v1::{
     Acceptance, ActorProof, CertificateLink, CertificatePath, ClusterRoot, Invitation, Reject, Right, RosterEntry,
     Signed, StoredInvitation, User, UserCertificate, UserRole, UserStatus,
 };
+use unibus_trust::{Certified, decode_certificate, is_void, passes_through, signer_ids, verify_certificate_chain};
 
 use crate::apply::Machine;
-use crate::certificate::{
-    Certified, decode_certificate, is_void, passes_through, signer_ids, verify_certificate_chain,
-};
 use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
@@ -160,12 +158,8 @@ fn stated_rights(path: &CertificatePath) -> Option<Certified> {
 fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
     let mut grants = access::read_access_row(rows, true, &user.handle).grants;
     grants.retain(|grant| grant.rights.contains(&Right::Create.into()));
-    Some(Certified {
-        user: user.handle.parse().ok()?,
-        is_admin: user.role() == UserRole::Admin,
-        creates: grants.iter().filter_map(|grant| grant.filter.parse().ok()).collect(),
-        is_spare_admin: false,
-    })
+    let creates = grants.iter().filter_map(|grant| grant.filter.parse().ok()).collect();
+    Some(Certified::new(user.handle.parse().ok()?, user.role() == UserRole::Admin, creates))
 }
 
 pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {

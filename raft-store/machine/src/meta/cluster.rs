@@ -9,9 +9,10 @@ use unibus_proto::limits::{NODES_MAX, SHARDS_MAX};
 use unibus_proto::log::{BackupStored, ClusterInit, FeatureLevel, PlannedNode};
 use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
+use unibus_trust::parse_public_key;
 
 use crate::deletion::wipe;
-use crate::fields::{invalid, parse_public_key, reject, require, require_at_most};
+use crate::fields::{invalid, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::level::{KEYRINGS_LEVEL, RUNS_LEVEL};
 use crate::meta::{invitation, node};

@@ -6,6 +6,7 @@ use unibus_proto::limits::ROOMS_MAX;
 use unibus_proto::log::{RoomActivate, RoomReply, RoomReserve};
 use unibus_proto::row::{ClusterRow, DirectoryRow, SubjectRow};
 use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
+use unibus_trust::{Creation, verify_create};
 
 use crate::event::Event;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
@@ -13,7 +14,7 @@ use crate::key::Key;
 use crate::level::QUOTAS_LEVEL;
 use crate::meta::{certificate, policy, quota, user};
 use crate::room::access::{AccessTarget, Standing, decide};
-use crate::room::roster::{Creation, verify_create};
+use crate::room::roster;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -29,7 +30,7 @@ pub(crate) fn reserve_room<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve
         return Ok(room_reply(room, false, row.shard));
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
-    creation.check_level(cluster.feature_level)?;
+    roster::check_level(&creation, cluster.feature_level)?;
     check_shard_number(cluster.shards, reserve.shard)?;
     check_creator(step, &creation, &actor)?;
     check_subject_and_room_limit(step, &creation)?;

@@ -15,6 +15,7 @@ use unibus_proto::row::AccessRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Grant, Reject, Right, User, UserStatus};
+use unibus_trust::mutants;
 
 use crate::consumer::filter;
 use crate::event::Event;
@@ -23,7 +24,6 @@ use crate::key::{self, Key, ordinal};
 use crate::meta::device;
 use crate::meta::recovery::LOST_CHANGES_MAX;
 use crate::meta::user;
-use crate::mutants;
 use crate::request::run_audited_once;
 use crate::room::access;
 use crate::room::epoch;

@@ -4,26 +4,23 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{ClusterId, DeviceId, Handle};
-use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
+use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::limits::INVITATION_LIFETIME_MAX;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
 use unibus_proto::row::ClusterRow;
 use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole};
+use unibus_trust::{parse_public_key, verify_cached, verify_invitation};
 
 use crate::apply::Machine;
-use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
+use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::ENDED_INVITATIONS_LEVEL;
-use crate::meta::device::verify_bundle;
 use crate::meta::{audit, certificate, user};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
-use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
-/// Maximum size of a signed invitation, in bytes. Each of its rooms takes at most 700 bytes.
-const INVITATION_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a signed acceptance of an invitation, in bytes. A typical one takes about 350 bytes.
 const ACCEPTANCE_BYTES_MAX: usize = 1 << 10;
 /// Tolerance added to an invitation's maximum lifetime, because the admin's estimate of the cluster's time may be ahead
@@ -31,23 +28,6 @@ const ACCEPTANCE_BYTES_MAX: usize = 1 << 10;
 const CLOCK_SKEW_MS: u64 = 10 * 60_000;
 /// Number of invitations that one scan reads in the search for void ones.
 const ROWS_PER_SCAN: usize = 256;
-
-/// Checks that an invitation is signed by its own key and by a device of the user whom it names as its author. Returns
-/// it with that device. Does not check that this user is an admin of the cluster.
-pub fn verify_invitation(
-    cluster: ClusterId,
-    signed: &Signed,
-    actor: &ActorProof,
-) -> Result<(Invitation, DeviceId), Reject> {
-    let invitation: Invitation = signed.decode_unverified().map_err(invalid)?;
-    require_at_most(invitation.rooms.len(), INVITATION_ROOMS_MAX, "rooms of an invitation")?;
-    require_at_most(signed.encoded_len(), INVITATION_BYTES_MAX, "bytes of an invitation")?;
-    let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("invitation: no device bundle"))?;
-    let device = verify_bundle(cluster, bundle, &parse(&invitation.actor_user)?, &actor.user_key)?;
-    let key = parse_public_key(&invitation.invitation_key, "invitation key")?;
-    signatures::verify_cached::<Invitation>(cluster, signed, &[&device.bundle.ed25519_key, &key]).map_err(invalid)?;
-    Ok((invitation, device.id))
-}
 
 pub(crate) fn put_invitation<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Result<CommandReply, Reject> {
     run_audited_once(step, put, |step| {
@@ -142,8 +122,7 @@ fn check_acceptance<R: Rows>(
     let user_key = parse_public_key(&acceptance.user_key, "user key")?;
     let row: StoredInvitation = rows::get(rows, &Key::Invitation(handle.as_str())).ok_or_else(unknown)?;
     let invitation = decode_invitation(&row);
-    signatures::verify_cached::<Acceptance>(cluster, signed, &[&invitation.invitation_key, &user_key])
-        .map_err(|_| unknown())?;
+    verify_cached::<Acceptance>(cluster, signed, &[&invitation.invitation_key, &user_key]).map_err(|_| unknown())?;
 
     if let Some(first) = &row.acceptance {
         require(first.payload == signed.payload, || {

@@ -9,9 +9,9 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     CertificatePath, ClusterRoot, KeyChange, KeyEnd, KeyEndProof, Reject, User, UserCertificate, UserStatus,
 };
+use unibus_trust::verify_key_end;
 
 use crate::apply::Machine;
-use crate::certificate::verify_key_end;
 use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};

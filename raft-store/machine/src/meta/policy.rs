@@ -7,12 +7,12 @@ use unibus_proto::reason::phrase::PLAINTEXT_FORBIDDEN;
 use unibus_proto::row::ClusterRow;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::Reject;
+use unibus_trust::Creation;
 
 use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::Key;
 use crate::meta::user;
 use crate::request::run_audited_once;
-use crate::room::roster::Creation;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

@@ -14,6 +14,7 @@ use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
 use unibus_proto::position::DatedHistory;
 use unibus_proto::row::{GroupRow, RestoreRow, RoomCut, RoomRow};
 use unibus_proto::v1::{Position, Reject, RestoreNotice};
+use unibus_trust::mutants;
 
 use crate::apply::Machine;
 use crate::fields::invalid;
@@ -22,7 +23,6 @@ use crate::meta::audit;
 use crate::meta::cluster;
 use crate::meta::grant;
 use crate::meta::node;
-use crate::mutants;
 use crate::room::rollback;
 use crate::rows::Rows;
 use crate::state;

@@ -11,8 +11,9 @@ use unibus_proto::limits::{NODES_MAX, SPARES_MAX};
 use unibus_proto::log::{ClusterFound, NodeHeal, PlannedNode, SparesSet};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeSpares, NodeState, Reject, UserRole};
+use unibus_trust::parse_public_key;
 
-use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
+use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
 use crate::meta::node::{self, desired_state, id_of, is_wanted_member, name_of, without_spares};

@@ -2,32 +2,28 @@
 //! remains.
 
 use bytes::Bytes;
-use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::id::Handle;
 use unibus_proto::log::{UserAdd, UserChange, UserRekey, UserReply};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::UserRow;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{KeyChange, KeyChangeProof, Reject, User, UserRole, UserStatus};
+use unibus_proto::v1::{Reject, User, UserRole, UserStatus};
+use unibus_trust::{parse_public_key, verify_key_change};
 
 use crate::event::Event;
-use crate::fields::{invalid, parse, parse_public_key, reject, require, require_at_most};
+use crate::fields::{invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
-use crate::meta::device::verify_bundle;
 use crate::meta::{grant, invitation, key_end};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
-use crate::signatures;
 use crate::step::{CommandReply, Step};
 
 /// The actor name of commands that arrive through a node's local socket. No user may have this handle.
 pub const LOCAL_ACTOR: &str = "local";
 /// Number of users that one scan reads in the search for another active admin.
 const ROWS_PER_SCAN: usize = 256;
-/// Maximum size of a signed key change, in bytes. A typical one takes about 350 bytes.
-const KEY_CHANGE_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) fn add_user<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
     run_audited_once(step, &add, |step| add_new_user(step, &add))
@@ -156,21 +152,6 @@ fn rekey_existing_user<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Re
     let status = UserStatus::Revoked.into();
     let user = User { user_key: change.user_key, status, key_change: rekey.change.clone(), ..before };
     Ok(store_user(step, handle, user, false))
-}
-
-/// Checks that a change of a user's key is signed by a device of the admin that it names. Does not check that
-/// this user is an admin of the cluster.
-pub fn verify_key_change(cluster: ClusterId, proof: &KeyChangeProof) -> Result<KeyChange, Reject> {
-    let signed = proof.change.as_ref().ok_or_else(|| invalid("change of a key: not set"))?;
-    let actor = proof.actor.as_ref().ok_or_else(|| invalid("change of a key: no proof of who signed it"))?;
-    let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("change of a key: no device bundle"))?;
-    require_at_most(signed.encoded_len(), KEY_CHANGE_BYTES_MAX, "bytes of a change of a key")?;
-    let change: KeyChange = signed.decode_unverified().map_err(invalid)?;
-    let device = verify_bundle(cluster, bundle, &parse(&change.actor_user)?, &actor.user_key)?;
-    require(change.actor_device == device.id.0[..], || invalid("change of a key: another device has signed it"))?;
-    signatures::verify_cached::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
-    parse_public_key(&change.user_key, "user key")?;
-    Ok(change)
 }
 
 /// Checks that `actor` is the local socket, or an active admin at this point in the log. An admin may have lost the

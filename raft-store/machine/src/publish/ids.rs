@@ -10,20 +10,17 @@
 //! Instead, a node slows the publishers down before it proposes their messages ([`Machine::takes_ids`]).
 
 use unibus_proto::id::{Handle, ProducerId, RoomId};
-use unibus_proto::limits::{
-    MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX,
-};
+use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
+use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun};
+use unibus_trust::mutants;
 
 use super::answers::{self, Answers, PriorAnswer};
 use crate::apply::Machine;
-use crate::fields::{invalid, require, require_at_most};
 use crate::invariants::{check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal, range_of_kind};
-use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -45,26 +42,6 @@ const BATCH_SEQUENCE_RANGES_MAX: usize = 64;
 
 /// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
 type IdHash = [u8; 16];
-
-/// Validates the fields of a message id, by which a room recognises duplicates.
-pub fn check_id(id: &MessageId) -> Result<(), Reject> {
-    require((1..=MESSAGE_ID_BYTES_MAX).contains(&id.text.len()) && id.producer_id.len() <= 8, || {
-        invalid(format!(
-            "message id: found {} bytes of text and {} of producer_id, expected 1 to {MESSAGE_ID_BYTES_MAX}, and none or 8",
-            id.text.len(),
-            id.producer_id.len()
-        ))
-    })?;
-    require(id.batch_index < id.batch_size.max(1), || {
-        invalid(format!(
-            "message id: found batch_index {}, expected less than {}",
-            id.batch_index,
-            id.batch_size.max(1)
-        ))
-    })?;
-    require(id.batch_size == 0 || id.alias.is_empty(), || invalid("message id: a batch takes no alias; leave it out"))?;
-    require_at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
-}
 
 /// Builds the individual id of the message at `index` of a batch, for clusters below [`BATCH_IDS_LEVEL`], which have no
 /// ids for whole batches.

@@ -20,15 +20,14 @@ use std::collections::btree_map::Entry;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
-use unibus_proto::limits::{
-    BATCH_MESSAGES_MAX, BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
-    SEAL_BYTES_MAX,
-};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, SEAL_BYTES_MAX};
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, ProducerRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
-use unibus_proto::v1::{Header, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
+use unibus_proto::v1::{OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
+use unibus_proto::validate::find_size_violation;
+use unibus_trust::{mutants, room_closed_error};
 
 use crate::apply::Machine;
 use crate::backlog::PendingSkips;
@@ -38,7 +37,6 @@ use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::level::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
-use crate::mutants;
 use crate::publish::answers::PriorAnswer;
 use crate::publish::ids::{IdKind, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
@@ -447,7 +445,7 @@ fn ephemeral_room_error(ids: &PublisherIds) -> Reject {
 /// Checks that the sender may publish at this point in the log.
 fn check_publish_access<R: Rows>(rows: &R, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
     let access = access::rights_in_room(rows, ids.room, room, ids.user.as_str());
-    require(!access.any() || !closing::is_closed(room), || closing::room_closed_error(room))?;
+    require(!access.any() || !closing::is_closed(room), || room_closed_error(room))?;
     match access.publish {
         true => Ok(()),
         false if access.any() => Err(reader_may_not_publish_error(ids)),
@@ -537,29 +535,10 @@ fn out_of_order_error(number: u64, next: u64) -> Reject {
     Reject { expected: next, ..reject(ErrorCode::OutOfOrder, message) }
 }
 
-/// Returns the rejection for a message whose body or headers violate the limits, or `None` if it is valid. The result
-/// depends only on the message, so a retry gets the same answer.
-pub fn bad_size(message: &OutgoingMessage) -> Option<Reject> {
-    find_size_violation(message, BODY_BYTES_MAX)
-}
-
 /// Returns the maximum size of this message's body in this room, including the overhead of encryption.
 fn body_bytes_max(group: &GroupRow, room: &RoomRow, message: &OutgoingMessage) -> usize {
     let is_sealed = !message.part && room.policy.is_some_and(|policy| policy.encrypt);
     if is_sealed && group.feature_level >= KEYRINGS_LEVEL { BODY_BYTES_MAX + SEAL_BYTES_MAX } else { BODY_BYTES_MAX }
-}
-
-fn find_size_violation(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
-    let headers = &message.headers;
-    let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
-    let too_many = |what: &str, found: usize, most: usize| {
-        (found > most)
-            .then(|| invalid(format!("message: found {found} {what}, at most {most} are allowed; make it smaller")))
-    };
-    too_many("bytes of body", message.body.len(), body_max)
-        .or_else(|| too_many("headers", headers.len(), HEADERS_MAX))
-        .or_else(|| headers.iter().enumerate().find_map(|(at, header)| find_header_violation(at, header)))
-        .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
 }
 
 /// Decodes the envelope of an encrypted message. Returns `None` in a plaintext room, and for parts of uploaded files.
@@ -593,29 +572,6 @@ fn stale_epoch_error() -> Reject {
     let what = "the room's members or policy have changed since the message was encrypted; read the roster, and \
                 encrypt the message again";
     reject(ErrorCode::EpochStale, what)
-}
-
-fn find_header_violation(at: usize, header: &Header) -> Option<Reject> {
-    let (name, value) = (header.name.len(), header.value.len());
-    let number = at + 1;
-    let message = if name == 0 {
-        format!("message: header {number}: its name is empty, expected 1 byte or more")
-    } else if name > HEADER_NAME_BYTES_MAX {
-        format!(
-            "message: header {number}: found {name} bytes of name, but a header's name can have at most \
-             {HEADER_NAME_BYTES_MAX} bytes; use a shorter name"
-        )
-    } else if value > HEADER_VALUE_BYTES_MAX {
-        format!(
-            "message: header {number}: found {value} bytes of value, but a header's value can have at most \
-             {HEADER_VALUE_BYTES_MAX} bytes; put larger data in the message body"
-        )
-    } else if header.name.chars().any(char::is_control) {
-        format!("message: header {number}: its name has control characters, expected none")
-    } else {
-        return None;
-    };
-    Some(invalid(message))
 }
 
 /// Appends the outcome of one published message to the reply. Consecutive messages with matching outcomes are merged

@@ -16,10 +16,10 @@ use unibus_proto::log::PublishGroup;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{AnswerRun, ProducerCountRow, ProducerRow};
 use unibus_proto::v1::{Header, MessageId, OutgoingMessage, Reject, SealedBody};
+use unibus_trust::mutants;
 
 use crate::fields::reject;
 use crate::key::{Key, range_of_producers};
-use crate::mutants;
 use crate::publish::answers::{self, Answers, PriorAnswer};
 use crate::rows::{self, Rows};
 use crate::step::Step;

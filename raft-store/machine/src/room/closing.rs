@@ -15,6 +15,7 @@ use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
 use unibus_proto::log::RoomForget;
 use unibus_proto::row::{ClusterRow, DirectoryRow, RoomRow};
 use unibus_proto::v1::Reject;
+use unibus_trust::{mutants, room_closed_error};
 
 use crate::consumer;
 use crate::event::Event;
@@ -22,7 +23,6 @@ use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
 use crate::level::SUCCESSION_LEVEL;
 use crate::meta::{audit, directory};
-use crate::mutants;
 use crate::room::access;
 use crate::room::retention::{self, DeletionBudget};
 use crate::rows::{self, Rows};
@@ -38,12 +38,6 @@ const SINGLE_MEMBER_ROOM_LIFETIME: Duration = Duration::from_secs(600);
 /// True if the room was removed.
 pub(crate) fn is_closed(room: &RoomRow) -> bool {
     room.closed_ms > 0
-}
-
-/// Builds the rejection for a removed room. Only users who had access to the room get it.
-pub(crate) fn room_closed_error(room: &RoomRow) -> Reject {
-    let message = format!("room {} was removed by one of its admins; its subject is free for a new room", room.subject);
-    reject(ErrorCode::RoomClosed, message)
 }
 
 /// Marks a room as removed. Retention then deletes its entries.

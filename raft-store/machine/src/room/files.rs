@@ -15,6 +15,7 @@ use unibus_proto::reason::phrase::PARTS_LOST;
 use unibus_proto::row::{FileMessageRow, FileRow, RoomRow, SpanRow};
 use unibus_proto::v1::upload_change::Action;
 use unibus_proto::v1::{Reject, Upload};
+use unibus_trust::room_closed_error;
 
 use super::retention::{self, DeletionBudget};
 use super::{closing, gaps, spans};
@@ -344,7 +345,7 @@ pub(crate) fn change_upload<R: Rows>(step: &mut Step<'_, R>, command: &UploadCha
     })?;
     let id = RoomId::from_bytes(&command.room_id).map_err(invalid)?;
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    require(!closing::is_closed(&room), || room_closed_error(&room))?;
     let change = command.change.unwrap_or_default();
     let upload = change.upload.unwrap_or_default();
     let user = command.user.as_str();

@@ -5,11 +5,9 @@ pub(crate) mod abandoned;
 pub(crate) mod access;
 pub(crate) mod action;
 pub(crate) mod closing;
-pub(crate) mod ended_devices;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;
-pub(crate) mod invitation;
 pub(crate) mod purge;
 pub(crate) mod retention;
 pub(crate) mod rollback;
@@ -21,16 +19,17 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::log::{RoomCreate, RoomReply, RosterAppend, RosterReply};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{MemberRow, RoomRow, RosterRow};
+use unibus_proto::row::{GroupRow, MemberRow, RoomRow, RosterRow};
 use unibus_proto::v1::{ActorProof, Reject, RoomRole, RosterEntry, RosterEvent, Signed, delivery};
+use unibus_trust::{RosterChange, RosterCheck, RosterEffect, devices_ended_by, room_closed_error, verify_create};
 
 use crate::consumer::filter;
 use crate::e2e::keyring::invitees;
 use crate::event::Event;
 use crate::fields::{reject, require};
 use crate::key::Key;
-use crate::level::GUESTS_LEVEL;
-use crate::room::roster::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster};
+use crate::level::{GUESTS_LEVEL, KEY_ENDS_LEVEL};
+use crate::room::roster::verify_roster;
 use crate::room::timeline::Appender;
 use crate::rows::{self, Rows};
 use crate::state;
@@ -50,15 +49,15 @@ pub(crate) fn create_room<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -
         require(first_event_hash(step.rows, room) == Some(creation.hash), || {
             reject(ErrorCode::AlreadyExists, format!("room id {room} belongs to another room; mint a new id"))
         })?;
-        require(!closing::is_closed(&row), || closing::room_closed_error(&row))?;
+        require(!closing::is_closed(&row), || room_closed_error(&row))?;
         return Ok(room_reply(room, false));
     }
-    creation.check_level(step.group.feature_level)?;
-    let mut row = new_room(&creation, step.now());
+    roster::check_level(&creation, step.group.feature_level)?;
+    let mut row = creation.to_room(step.now());
     // An older node that proposed the event does not know this setting, and replicas of its version would ignore it.
-    row.until_acked = creation.until_acked && create.until_acked;
-    row.keyrings = keyrings_setting_of(step, &event).unwrap_or_default();
-    row.guests = guests_setting_of(step, &event).unwrap_or_default();
+    row.until_acked &= create.until_acked;
+    row.keyrings &= step.has_keyrings_level();
+    row.guests &= step.group.feature_level >= GUESTS_LEVEL;
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
     let sequence = append_roster_event(step, room, &mut row, 0, event, actor);
@@ -68,33 +67,9 @@ pub(crate) fn create_room<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -
     Ok(room_reply(room, true))
 }
 
-/// Returns whether a roster event turns keyrings on or off. Returns `None` if the event does not set this, or if the
-/// shard's feature level lacks keyrings.
-fn keyrings_setting_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
-    event.decode_unverified::<RosterEvent>().ok()?.keyrings.filter(|_| step.has_keyrings_level())
-}
-
-/// Returns whether a roster event allows or forbids guests. Returns `None` if the event does not set this, or if the
-/// shard's feature level lacks guests.
-fn guests_setting_of<R: Rows>(step: &Step<'_, R>, event: &Signed) -> Option<bool> {
-    event.decode_unverified::<RosterEvent>().ok()?.guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL)
-}
-
 fn first_event_hash<R: Rows>(rows: &R, room: RoomId) -> Option<[u8; 32]> {
     let entry = rows::get::<RosterRow>(rows, &Key::Roster(room, 0))?.entry?;
     Some(entry.event?.payload_hash())
-}
-
-fn new_room(creation: &Creation, now_ms: u64) -> RoomRow {
-    RoomRow {
-        subject: creation.subject.to_string(),
-        policy: Some(creation.policy),
-        roster_hash: creation.hash.to_vec().into(),
-        created_ms: now_ms,
-        members: 1,
-        admins: 1,
-        ..RoomRow::default()
-    }
 }
 
 fn room_reply(room: RoomId, created: bool) -> CommandReply {
@@ -106,10 +81,11 @@ pub(crate) fn append_roster<R: Rows>(step: &mut Step<'_, R>, append: RosterAppen
     let sequence = match verify_roster(step.rows, step.cluster, &event, &actor, step.now())? {
         RosterCheck::Known(sequence) => sequence,
         RosterCheck::Next(mut change) => {
-            if let RosterEffect::Policy { until_acked, .. } = &mut change.effect
-                && !append.until_acked
-            {
-                *until_acked = None;
+            // Replicas of older versions ignore the settings that they do not know.
+            if let RosterEffect::Policy { until_acked, keyrings, guests, .. } = &mut change.effect {
+                *until_acked = until_acked.filter(|_| append.until_acked);
+                *keyrings = keyrings.filter(|_| step.has_keyrings_level());
+                *guests = guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL);
             }
             apply_roster_change(step, change, event, actor)
         }
@@ -123,45 +99,32 @@ fn apply_roster_change<R: Rows>(
     event: Signed,
     actor: ActorProof,
 ) -> Sequence {
-    let RosterChange { room, effect, height, hash } = change;
+    let room = change.room;
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
-    row.roster_height = height;
-    row.roster_hash = hash.to_vec().into();
-    let keyrings = keyrings_setting_of(step, &event);
-    let guests = guests_setting_of(step, &event);
-    ended_devices::record(step.rows, room, &event.decode_unverified().unwrap_or_default());
-    let sequence = append_roster_event(step, room, &mut row, height, event, actor);
-    let may_give_access = matches!(effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
-    match effect {
+    let was_queue = row.until_acked;
+    record_ended_devices(step, room, &event.decode_unverified().unwrap_or_default());
+    let sequence = append_roster_event(step, room, &mut row, change.height, event, actor);
+    change.apply_to(&mut row);
+
+    let may_give_access = matches!(change.effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
+    match change.effect {
         RosterEffect::Add { user, role, fingerprint } => {
-            row.members += 1;
-            row.admins += u32::from(role == RoomRole::Admin);
             put_member(step, room, user.clone(), role, &fingerprint, sequence);
             invitees::settle_joined_invitee(step, (room, &row), &user, None);
             filter::create_matching_consumers(step, (room, &mut row), Some(&user));
             filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
         }
-        RosterEffect::End { user, was } => {
-            row.members -= 1;
-            row.admins -= u32::from(was == RoomRole::Admin);
-            row.epoch += 1;
+        RosterEffect::End { user, .. } => {
             rows::delete(step.rows, &Key::Member(room, user.as_str()));
             step.events.push(Event::MemberChanged { room, user, role: None });
         }
         RosterEffect::Role { user, was, role } => {
-            row.admins = row.admins + u32::from(role == RoomRole::Admin) - u32::from(was == RoomRole::Admin);
             put_member_role(step, room, user.clone(), role);
             if was == RoomRole::Reader {
                 filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
             }
         }
-        RosterEffect::Policy { policy, until_acked } => {
-            let was_queue = row.until_acked;
-            row.policy = Some(policy);
-            row.until_acked = until_acked.unwrap_or(row.until_acked);
-            row.keyrings = keyrings.unwrap_or(row.keyrings);
-            row.guests = guests.unwrap_or(row.guests);
-            row.epoch += 1;
+        RosterEffect::Policy { .. } => {
             if !was_queue {
                 // Jobs that were finished meanwhile were not recorded.
                 row.swept_to = 0;
@@ -179,6 +142,13 @@ fn apply_roster_change<R: Rows>(
         state::suspension::resume_schedules_in_room(step, room);
     }
     sequence
+}
+
+/// Records the devices that a verified event names as revoked.
+fn record_ended_devices<R: Rows>(step: &mut Step<'_, R>, room: RoomId, event: &RosterEvent) {
+    if rows::get::<GroupRow>(step.rows, &Key::Group).is_some_and(|group| group.feature_level >= KEY_ENDS_LEVEL) {
+        devices_ended_by(event).for_each(|device| rows::put(step.rows, &Key::EndedDevice(room, device), &()));
+    }
 }
 
 /// Appends a signed change of members or settings (a roster event) to a room. The event takes the next sequence and is

@@ -10,8 +10,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::log::{RoomPurge, RoomReclaim};
 use unibus_proto::row::{DirectoryRow, RoomRow};
 use unibus_proto::v1::{Reject, SequenceRange};
+use unibus_trust::{mutants, room_closed_error};
 
-use super::closing::{is_closed, require_manageable, room_closed_error};
+use super::closing::{is_closed, require_manageable};
 use super::retention::DeletionBudget;
 use super::{files, gaps, spans};
 use crate::backlog;
@@ -19,7 +20,6 @@ use crate::consumer;
 use crate::fields::{invalid, require, room_not_found};
 use crate::key::Key;
 use crate::meta::{audit, user};
-use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 

@@ -23,13 +23,13 @@ use prost::encoding::encode_varint;
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{RoomRow, SegmentRow, SpanRow};
 use unibus_proto::v1::RoomRetention;
+use unibus_trust::mutants;
 
 use crate::backlog;
 use crate::consumer;
 use crate::deletion::{rewrite, wipe};
 use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
-use crate::mutants;
 use crate::room::spans::{self, bytes_below, end_sequence, oldest_span};
 use crate::room::{closing, files, purge};
 use crate::rows::{self, Rows};

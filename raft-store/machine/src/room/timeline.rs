@@ -13,12 +13,12 @@ use unibus_proto::log::SegmentSealed;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, RoomRow, SegmentRow};
 use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, delivery};
+use unibus_trust::mutants;
 
 use crate::event::{Event, StoredDelivery};
 use crate::fields::{invalid, parse_hash, reject, require};
 use crate::key::Key;
 use crate::meta::recovery;
-use crate::mutants;
 use crate::room::files::Amount;
 use crate::room::retention;
 use crate::rows::{self, Rows};

@@ -1,17 +1,15 @@
 //! The state of rooms: keys, locks and schedules, all of which are *entries*. `docs/internals/state.md` has the rules.
 //!
-//! This file gives out revisions, and keeps the entries with their totals and deadlines. `request.rs` checks the fields
-//! of a write, `write.rs` decides it, and `writers.rs` remembers its answer. `history.rs` keeps changes for watchers,
-//! `due.rs` handles deadlines, `schedule.rs` fires schedules, and `fired.rs` remembers their occurrences. `orphans.rs`
-//! pauses the locks of removed rooms, and `suspension.rs` stops and resumes schedules. `views.rs` reads, and `check.rs`
-//! has the invariants.
+//! This file gives out revisions, and keeps the entries with their totals and deadlines. `write.rs` decides a write,
+//! and `writers.rs` remembers its answer. `history.rs` keeps changes for watchers, `due.rs` handles deadlines,
+//! `schedule.rs` fires schedules, and `fired.rs` remembers their occurrences. `orphans.rs` pauses the locks of removed
+//! rooms, and `suspension.rs` stops and resumes schedules. `views.rs` reads, and `check.rs` has the invariants.
 
 mod check;
 mod due;
 mod fired;
 mod history;
 pub(crate) mod orphans;
-mod request;
 mod schedule;
 pub(crate) mod suspension;
 mod views;
@@ -23,11 +21,11 @@ use unibus_proto::id::RoomId;
 use unibus_proto::log::Recovery;
 use unibus_proto::row::{GroupRow, RoomStateRow, SkippedRevisionsRow, StateSize};
 use unibus_proto::v1::{Reject, StateEntry, StateKind};
+use unibus_trust::mutants;
 
 pub(crate) use check::check_invariants;
 pub use due::StateDeadlines;
 pub(crate) use due::apply_state_tick;
-pub use request::check_write;
 pub(crate) use write::{apply_state_write, renew_lock};
 
 use crate::deletion::wipe;
@@ -36,7 +34,6 @@ use crate::event::Event;
 use crate::fields::{invalid, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::level::STATE_LEVEL;
-use crate::mutants;
 use crate::room::retention::DeletionBudget;
 use crate::rows::{self, Rows};
 use crate::step::Step;

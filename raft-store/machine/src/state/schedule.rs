@@ -10,6 +10,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::state::firing_headers;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{OutgoingMessage, Reject, SealedBody, StateEntry};
+use unibus_trust::mutants;
 
 use super::fired::FiredOccurrences;
 use super::suspension::suspension_reason;
@@ -19,7 +20,6 @@ use crate::consumer;
 use crate::e2e::keyring;
 use crate::fields::invalid;
 use crate::key::Key;
-use crate::mutants;
 use crate::room::retention;
 use crate::room::timeline::{Appender, Sender};
 use crate::rows::{self, Rows};

@@ -14,17 +14,18 @@ use unibus_proto::v1::{
     ContentMatch, Fence, Reject, RenewLockResponse, StateEntry, StateKind, WriteOutcome, WriteStateRequest,
     WriteStateResponse,
 };
+use unibus_proto::validate::check_write;
+use unibus_trust::{mutants, room_closed_error};
 
 use super::writers::{WriteResult, Writer};
 use super::{
-    RoomState, check_write, current_revision, entry_size_bytes, keyring_of, orphans, revision_at_last_outage,
+    RoomState, current_revision, entry_size_bytes, keyring_of, orphans, revision_at_last_outage,
     revision_at_last_restore, schedule,
 };
 use crate::e2e::keyring;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::level::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
-use crate::mutants;
 use crate::publish::id_reused_error;
 use crate::publish::ids::{IdKind, ScopedId};
 use crate::room::access::{self, RoomAccess};
@@ -80,7 +81,7 @@ fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Res
     let room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let access = access::rights_in_room(step.rows, id, &room, user.as_str());
     require(access.any(), || room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    require(!closing::is_closed(&room), || room_closed_error(&room))?;
 
     let subject = &room.subject;
     require(access.may_write_state(&room), || {

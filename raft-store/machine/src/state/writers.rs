@@ -8,11 +8,11 @@ use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{ROOM_STATE_WRITERS_MAX, STATE_WRITER_LIFETIME};
 use unibus_proto::row::StateWriterRow;
 use unibus_proto::v1::{Reject, WriteStateRequest, WriteStateResponse};
+use unibus_trust::mutants;
 
 use super::{RoomState, due};
 use crate::fields::{reject, require};
 use crate::key::Key;
-use crate::mutants;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use prost::Message;
 use serde_json::{Value, json};
-use unibus_machine::{CertificateError, Certified, verify_certificates};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::ClusterId;
 use unibus_proto::log::proposal::Command;
@@ -12,6 +11,7 @@ use unibus_proto::v1::{
     Acceptance, CertificateLink, CertificatePath, GetCertificatesResponse, Grant, Right, Signed, UserCertificate,
     UserRole, UserStatus,
 };
+use unibus_trust::{CertificateError, Certified, verify_certificates};
 
 use crate::common::{CLUSTER, Log, Person, user_add};
 use crate::invitations::{accept, invite, withdraw};

@@ -2,7 +2,6 @@
 
 use prost::Message;
 use serde_json::{Value, json};
-use unibus_machine::{CertificateError, is_void, learn_key_ends};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::log::KeyEndPut;
@@ -12,6 +11,7 @@ use unibus_proto::v1::{
     CertificatePath, KeyEnd, KeyEndExtent, KeyEndProof, ListKeyEndsResponse, Signed, UserCertificate, UserRole,
     UserStatus,
 };
+use unibus_trust::{CertificateError, is_void, learn_key_ends};
 
 use crate::certificates::{
     ROOT, accepted, admin, certified, change, invitation, key, member, path, put, request_id, rooted,

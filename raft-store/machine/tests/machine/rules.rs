@@ -1,7 +1,7 @@
 //! Documents and commands that must be refused, by cause; and the results of the views.
 
 use bytes::Bytes;
-use unibus_machine::{Machine, MemoryRows, RosterCheck, verify_bundle, verify_create, verify_roster};
+use unibus_machine::{Machine, MemoryRows, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ClusterId, GroupId, Handle, NodeId};
@@ -17,6 +17,7 @@ use unibus_proto::v1::{
     ActorProof, DeviceBundle, DeviceKind, KeyChange, KeyChangeProof, RoomRole, RosterEvent, RosterOp, Signed, UserRole,
     UserStatus,
 };
+use unibus_trust::{RosterCheck, verify_bundle, verify_create};
 
 use crate::common::{CLUSTER, Log, PLAIN, Person, cluster_init, room_id, user_add};
 

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use prost::Message;
-use unibus_machine::verify_invitation;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_DEFAULT;
@@ -18,6 +17,7 @@ use unibus_proto::v1::{
     WithdrawInvitationResponse,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::verify_invitation;
 
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};

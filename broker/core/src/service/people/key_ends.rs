@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_machine::passes_through;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::log::{KeyEndPut, proposal::Command};
@@ -15,6 +14,7 @@ use unibus_proto::v1::{
     ListKeyUsesResponse, PutKeyEndRequest, PutKeyEndResponse, User,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::passes_through;
 
 use crate::service::{Caller, Failure, Outcome, Service, check};
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use prost::Message as _;
-use unibus_machine::verify_bundle;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
@@ -16,6 +15,7 @@ use unibus_proto::reason::credentials::SIGN_IN;
 use unibus_proto::signed::Document;
 use unibus_proto::v1::{ChallengeResponse, DeviceBundle, SignInRequest, SignInResponse, Signed, Token, TokenClaims};
 use unibus_raft_store::env::{Env, Rng, now};
+use unibus_trust::verify_bundle;
 
 use super::auth;
 use super::challenges::{Challenges, Nonce};

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_machine::verify_key_change;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
@@ -15,6 +14,7 @@ use unibus_proto::v1::{
     UserStatus,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::verify_key_change;
 
 use crate::service::check::unexpected_reply;
 use crate::service::{Caller, Failure, Outcome, Service, check};

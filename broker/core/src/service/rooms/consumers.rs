@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key, uses_keyrings};
+use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -24,6 +24,7 @@ use unibus_proto::v1::{
     Settlement, StoredMessage, delivery, start_from::From,
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
+use unibus_trust::uses_keyrings;
 
 use super::keyrings::require_client_level;
 use crate::service::check::unexpected_reply;

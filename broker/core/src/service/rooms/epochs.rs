@@ -4,11 +4,12 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
-use unibus_machine::{is_ephemeral, uses_keyrings};
+use unibus_machine::is_ephemeral;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::EPOCH_BUMPS_MAX;
 use unibus_proto::log::{EpochBumps, RevocationSettled, proposal::Command};
 use unibus_raft_store::env::Env;
+use unibus_trust::uses_keyrings;
 
 use crate::service::{Outcome, Service};
 

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
-use unibus_machine::verify_keyring;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
@@ -17,6 +16,7 @@ use unibus_proto::v1::{
     PutKeyringResponse, StoredKeyring, Wrap,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::verify_keyring;
 
 use super::require_actor_proof;
 use crate::service::permit::{Action, Permit, RoomLookup};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
-use unibus_machine::{StoredDelivery, check_id};
+use unibus_machine::StoredDelivery;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
@@ -21,6 +21,7 @@ use unibus_proto::v1::{
     Delivery, FetchRangeRequest, FetchRangeResponse, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse,
     publish_outcome,
 };
+use unibus_proto::validate::check_id;
 use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
 

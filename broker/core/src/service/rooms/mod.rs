@@ -23,7 +23,7 @@ mod usage;
 pub(super) mod workers;
 
 use prost::Message;
-use unibus_machine::{RosterCheck, uses_keyrings, verify_create, verify_roster};
+use unibus_machine::verify_roster;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
@@ -36,6 +36,7 @@ use unibus_proto::v1::{
     ReadRosterResponse, Room, RoomMember, RoomPolicy, RosterEvent, RosterOp, Signed,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::{RosterCheck, uses_keyrings, verify_create};
 
 use super::check::unexpected_reply;
 use super::permit::{Action, Permit, RoomLookup};

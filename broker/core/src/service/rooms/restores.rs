@@ -1,7 +1,6 @@
 //! The API with which clients recover after a restore of the cluster: where each room's timeline was cut, the signed
 //! restore notices, and restoring consumers.
 
-use unibus_machine::mutants;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, proposal::Command};
@@ -11,6 +10,7 @@ use unibus_proto::v1::{
     RestoreConsumerRequest, RestoreConsumerResponse,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::mutants;
 
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};

@@ -1,11 +1,12 @@
 //! Verifies the signatures of messages that are published to signed rooms, so that a message that readers would refuse
 //! is neither stored nor sent.
 
-use unibus_machine::{not_signed, verify_message};
+use unibus_machine::not_signed;
 use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::message_signature::Content;
 use unibus_proto::v1::{MessageSignature, PublishRequest};
 use unibus_raft_store::env::Env;
+use unibus_trust::verify_message;
 
 use crate::service::permit::Permit;
 use crate::service::{Caller, Failure, Outcome, Service};

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use unibus_machine::check_write;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
@@ -15,6 +14,7 @@ use unibus_proto::v1::{
     ListStateRequest, ListStateResponse, MissingWraps, RenewLockRequest, RenewLockResponse, StateEntry, StateKind,
     StateTerms, UserStatus, WatchStateRequest, WatchStateResponse, WriteStateRequest, WriteStateResponse,
 };
+use unibus_proto::validate::check_write;
 use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::{GroupMachine, mutants};
 

@@ -5,20 +5,21 @@
 //! who has joined therefore stays until the user's device has taken the keyrings over.
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
+use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::INVITEES_MAX;
 use unibus_proto::log::InviteeSet;
 use unibus_proto::row::{KeyringRow, MemberRow, RoomRow};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{Reject, RoomInvitation, RoomInvitationProof};
+use unibus_trust::{has_author_lapsed, open_invitation, uses_keyrings, verify_open_invitation};
 
-use super::uses_keyrings;
 use crate::apply::Machine;
 use crate::deletion::wipe;
 use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL};
-use crate::room::{closing, epoch, invitation};
+use crate::room::roster::StoredRoom;
+use crate::room::{closing, epoch};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -49,7 +50,8 @@ pub(crate) fn set_invitee<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> R
 
     match &proof {
         Some(proof) => {
-            let invitation = verify_open_invitation(step.rows, step.cluster, (id, &room), proof, step.now())?;
+            let facts = StoredRoom::load(step.rows, id).ok_or_else(|| room_not_found(id))?;
+            let invitation = verify_open_invitation(&facts, step.cluster, proof, step.now())?;
             require(invitation.user == set.user, || invalid("room invitation: it is for another user"))?;
             make_space_for_invitee(step, id, &user)?;
             rows::put(step.rows, &place, proof);
@@ -124,22 +126,6 @@ fn make_space_for_invitee<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &
         rows::delete(step.rows, &Key::Invitee(room, &invitation.user));
     }
     Ok(())
-}
-
-/// Checks that the holder of an invitation's key could join the room now.
-fn verify_open_invitation<R: Rows>(
-    rows: &R,
-    cluster: ClusterId,
-    (id, room): (RoomId, &RoomRow),
-    proof: &RoomInvitationProof,
-    now_ms: u64,
-) -> Result<RoomInvitation, Reject> {
-    let invited = invitation::verify_for_room(rows, cluster, (id, room), proof)?;
-    invitation::check_still_valid(rows, (id, room), proof, &invited, now_ms)?;
-    require(!rows::exists(rows, &Key::Member(id, &invited.user)), || {
-        reject(ErrorCode::AlreadyExists, format!("{} is a member of room {id} already", invited.user))
-    })?;
-    Ok(invited)
 }
 
 /// Deletes the wraps of a member's invitation that the member does not need, and the invitation with the last of them.
@@ -235,13 +221,12 @@ impl<R: Rows> Machine<R> {
     /// Returns whether the author of an invitation has stopped being an admin of the room since making it, even
     /// briefly. Call it only on a shard.
     pub fn has_inviter_lapsed(&self, room: RoomId, proof: &RoomInvitationProof) -> bool {
-        invitation::has_author_lapsed(&self.rows, room, &decode_invitation(proof))
+        StoredRoom::load(&self.rows, room).is_some_and(|facts| has_author_lapsed(&facts, &decode_invitation(proof)))
     }
 
     /// Verifies a room invitation, and returns its content if the holder of its key could join the room at `now_ms`.
     /// Call it only on a shard.
     pub fn open_invitation(&self, room: RoomId, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
-        let open = verify_open_invitation(&self.rows, self.cluster, (room, &self.room(room)?), proof, now_ms).ok();
-        open.filter(|_| !self.has_inviter_lapsed(room, proof))
+        open_invitation(&StoredRoom::load(&self.rows, room)?, self.cluster, proof, now_ms)
     }
 }

@@ -13,81 +13,31 @@ mod uses;
 mod views;
 
 use bytes::Bytes;
-use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
-use unibus_proto::limits::{KEYRING_BYTES_MAX, KEYRINGS_PER_DAY_MAX, WRAP_BYTES_MAX, WRAPS_PER_REQUEST_MAX};
+use unibus_proto::id::{DeviceId, Handle, RoomId};
+use unibus_proto::limits::{KEYRINGS_PER_DAY_MAX, WRAP_BYTES_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::WrapsAdd;
 use unibus_proto::row::{GroupRow, KeyringRow, MemberRow, NewestKeyring, RoomRow, WrapRow, WriterRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::state::SCHEDULE_KEYRING_MARK;
-use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Signed, Wrap};
+use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Wrap};
+use unibus_trust::room_closed_error;
+use unibus_trust::{VerifiedKeyring, mutants, uses_keyrings, verify_keyring};
 
 pub(crate) use check::check_invariants;
 pub(crate) use collect::{delete_keyring_if_unused, delete_ticket_if_unused};
 pub(crate) use uses::KeyringUseCache;
 
 use crate::e2e::keys;
-use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most, room_not_found};
+use crate::fields::{invalid, parse_hash, reject, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::level::{KEYRING_QUOTAS_LEVEL, STATE_LEVEL};
-use crate::meta::device::{VerifiedDevice, verify_bundle};
-use crate::mutants;
 use crate::room::access::{self, RoomAccess};
 use crate::room::closing;
 use crate::rows::{self, Rows};
-use crate::signatures;
 use crate::step::{CommandReply, Step, done};
 
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
-
-/// A keyring whose signature by the writing device has been verified.
-#[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
-pub struct VerifiedKeyring {
-    /// The keyring's id: the SHA-256 of its signed payload.
-    pub id: [u8; 32],
-    /// The room for which the keyring was made.
-    pub room: RoomId,
-    /// The user who made the keyring. The caller must still check that the user key that came with the keyring really
-    /// belongs to this user.
-    pub user: Handle,
-    /// The device that made and signed the keyring.
-    pub device: VerifiedDevice,
-    /// The signed conditions under which the keyring is valid, such as the room's roster and epoch.
-    pub terms: KeyringTerms,
-    /// A check value with which a reader confirms that it has decrypted the right secret.
-    pub check: [u8; 32],
-}
-
-/// Checks that a keyring is signed by the device that it names, and that the user key in `actor` has signed that
-/// device's public keys.
-pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -> Result<VerifiedKeyring, Reject> {
-    require_at_most(signed.encoded_len(), KEYRING_BYTES_MAX, "bytes of a keyring")?;
-    let keyring: Keyring = signed.decode_unverified().map_err(invalid)?;
-    let terms = keyring.terms.ok_or_else(|| invalid("keyring: it has no terms"))?;
-    let user: Handle = parse(&terms.user)?;
-    let bundle = actor.bundle.as_ref().ok_or_else(|| invalid("actor proof: no device bundle"))?;
-    let device = verify_bundle(cluster, bundle, &user, &actor.user_key)?;
-    require(terms.device_id == device.id.0[..], || {
-        invalid(format!("keyring: it names another device than {}, whose bundle came with it", device.id))
-    })?;
-    signatures::verify_cached::<Keyring>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
-    Ok(VerifiedKeyring {
-        id: signed.payload_hash(),
-        room: RoomId::from_bytes(&terms.room_id).map_err(invalid)?,
-        check: parse_hash(&keyring.check, "check of a keyring")?,
-        user,
-        device,
-        terms,
-    })
-}
-
-/// Returns whether a room's writers distribute their encryption keys through keyrings, which the shard stores for all
-/// readers.
-pub fn uses_keyrings(room: &RoomRow) -> bool {
-    room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
-}
 
 /// Returns whether users with a publish grant may write to this encrypted room as guests. That requires keyrings,
 /// because writing under a keyring needs only the members' public keys.
@@ -191,7 +141,7 @@ fn authorize_room<R: Rows>(
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let access = access::rights_in_room(rows, id, &room, user.as_str());
     require(access.subscribe || (admits_guests && access.publish && takes_guests(&room)), || room_not_found(id))?;
-    require(!closing::is_closed(&room), || closing::room_closed_error(&room))?;
+    require(!closing::is_closed(&room), || room_closed_error(&room))?;
     Ok((room, access))
 }
 

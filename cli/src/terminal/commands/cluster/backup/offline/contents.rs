@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_machine::key::ordinal;
-use unibus_machine::{Machine, MemoryRows, takes_guests, uses_keyrings};
+use unibus_machine::{Machine, MemoryRows, takes_guests};
 use unibus_proto::backup::{BackupDir, cluster_of};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::Identity;
@@ -15,6 +15,7 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomRole, StateEntry};
+use unibus_trust::uses_keyrings;
 
 use super::index::IndexedTimeline;
 use crate::base::exit::{Failure, Result};

@@ -1,25 +1,31 @@
-//! The members of a room at each sequence, computed from the signed roster events alone. The events run through the
-//! same state machine as on the nodes, which detects a node that lies about members.
+//! The members of a room at each sequence, computed from the signed roster events alone. A device applies the same
+//! [rule](verify_roster_event) to them as the nodes, and so detects a node that lies about members.
+
+mod facts;
+mod invitation;
+mod rule;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::Range;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use unibus_machine::{Entry, Machine, MemoryRows, devices_ended_by, mutants, uses_keyrings};
 use unibus_proto::ended::KeyId;
-use unibus_proto::feature::FEATURE_LEVEL;
-use unibus_proto::id::{ClusterId, DeviceId, GroupId, Handle, RoomId};
-use unibus_proto::log::proposal::Command;
-use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{FeatureLevel, Proposal, RoomCreate, RosterAppend};
-use unibus_proto::row::RoomRow;
+use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
+use unibus_proto::position::Sequence;
+use unibus_proto::row::{MemberRow, RoomRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
-    EpochBump, ReadRosterResponse, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy, RoomRole, RosterEntry,
-    RosterEvent, RosterOp, Signed,
+    EpochBump, ReadRosterResponse, Reject, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy, RoomRole,
+    RosterEntry, RosterEvent, RosterOp, Signed,
 };
 
-use crate::{Error, ErrorCode, Received, RosterChange};
+pub use self::facts::{PastEvent, Rights, RoomFacts, devices_ended_by, room_closed_error};
+pub use self::invitation::{has_author_lapsed, open_invitation, verify_open_invitation};
+pub use self::rule::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster_event};
+use crate::keyring::uses_keyrings;
+use crate::mutants;
 
 /// A member's role and the fingerprint of their user key, or `None` for a user who is not a member.
 type RoleAndKey = Option<(RoomRole, [u8; 32])>;
@@ -27,19 +33,42 @@ type RoleAndKey = Option<(RoomRole, [u8; 32])>;
 /// A room's creation time and admins. With these, a device recognises the legitimate successor of a room whose removal
 /// it has not seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::e2e) struct Lineage {
+pub struct Lineage {
     /// Time of the room's creation, as its creator signed it.
     pub created_ms: u64,
     /// The fingerprints of the user keys of the room's admins.
     pub admins: Vec<[u8; 32]>,
 }
 
+/// An event that the nodes have sent is not the next one of the roster, or its signer may not make it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RosterError {
+    /// The room whose roster was read.
+    pub room: RoomId,
+    /// The number of valid events before this one.
+    pub height: u64,
+    /// The rule that the event breaks.
+    pub reason: String,
+}
+
+impl fmt::Display for RosterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "roster of room {}: event {} is not valid: {}", self.room, self.height, self.reason)
+    }
+}
+
+impl std::error::Error for RosterError {}
+
 /// The verified history of a room's members and settings.
-pub(in crate::e2e) struct Roster {
+pub struct Roster {
     room: RoomId,
-    machine: Machine<MemoryRows>,
-    /// The state machine's row for the room, as the newest roster event has left it.
+    cluster: ClusterId,
+    /// The room's settings and the head of its chain, as the newest roster event has left them.
     room_row: RoomRow,
+    /// What each event did, by its height.
+    events: Vec<PastEvent>,
+    /// The latest time that an event has stated, in milliseconds. No later event can have been signed before it.
+    latest_ms: u64,
     height: u64,
     creation: Option<[u8; 32]>,
     anchor: Option<[u8; 32]>,
@@ -94,16 +123,12 @@ pub(in crate::e2e) struct Roster {
 impl Roster {
     /// A roster without events.
     pub fn new(room: RoomId, cluster: ClusterId) -> Self {
-        let mut machine = Machine::new(GroupId(1), cluster, MemoryRows::default());
-        let level = Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL });
-        machine.apply(
-            Entry { group: GroupId(1), index: 0, term: 1 },
-            Proposal { at_ms: 0, command: Some(level), ..Proposal::default() },
-        );
         Self {
             room,
-            machine,
+            cluster,
             room_row: RoomRow::default(),
+            events: Vec::new(),
+            latest_ms: 0,
             height: 0,
             creation: None,
             anchor: None,
@@ -133,7 +158,7 @@ impl Roster {
 
     /// Applies a page of membership events and changes of the key generation that a node has sent. Returns whether it
     /// was the last page.
-    pub fn apply_page(&mut self, page: ReadRosterResponse) -> Result<bool, Error> {
+    pub fn apply_page(&mut self, page: ReadRosterResponse) -> Result<bool, RosterError> {
         let is_last = page.is_complete || (page.entries.is_empty() && page.bumps.is_empty());
         self.node_knows_keyrings = page.is_complete;
         self.node_keeps_keyrings = page.keyrings;
@@ -159,6 +184,11 @@ impl Roster {
     pub fn merge_ended_memberships(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
         self.ended_membership_ids.extend(ended);
         self.ended_membership_ids.clone()
+    }
+
+    /// Returns the ids of the periods of membership that are known to have ended.
+    pub fn ended_memberships(&self) -> &BTreeSet<u64> {
+        &self.ended_membership_ids
     }
 
     /// Returns whether any member who is currently given keys has one of these ids. Each id identifies one period of
@@ -232,7 +262,7 @@ impl Roster {
 
     /// Returns the invitation in `proof` if it is still open, so that the holder of its key could join the room now.
     pub fn open_invitation(&self, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
-        self.machine.open_invitation(self.room, proof, now_ms)
+        open_invitation(&SignedFacts(self), self.cluster, proof, now_ms)
     }
 
     /// Returns whether a user was a member, under any key, right after the roster event with the hash `event`. A user
@@ -275,78 +305,102 @@ impl Roster {
     }
 
     /// Applies the next events. Fails on an event that is not the next one, or not signed by a user who may make it.
-    pub fn extend(&mut self, entries: Vec<RosterEntry>) -> Result<(), Error> {
-        for entry in entries {
-            let sequence = entry.sequence;
-            let event = entry.event.as_ref().and_then(|event| event.decode_unverified::<RosterEvent>().ok());
-            let event = event.unwrap_or_default();
-            let command = match self.height {
-                0 => Command::RoomCreate(RoomCreate { event: entry.event, actor: entry.actor, ..Default::default() }),
-                _ => {
-                    Command::RosterAppend(RosterAppend { event: entry.event, actor: entry.actor, ..Default::default() })
+    pub fn extend(&mut self, entries: Vec<RosterEntry>) -> Result<(), RosterError> {
+        for RosterEntry { event, actor, sequence } in entries {
+            let signed = event.unwrap_or_default();
+            let event: RosterEvent = signed.decode_unverified().unwrap_or_default();
+            let actor = actor.unwrap_or_default();
+            let now_ms = self.latest_ms.max(event.created_ms);
+            let refuse = |reason: &str| RosterError { room: self.room, height: self.height, reason: reason.into() };
+            let elsewhere = || refuse("it belongs to another room, or to another place in the roster");
+
+            let subject = if self.height == 0 {
+                let creation = verify_create(self.cluster, &signed, &actor).map_err(|it| refuse(&it.message))?;
+                if creation.room != self.room {
+                    return Err(elsewhere());
                 }
+                self.room_row = creation.to_room(now_ms);
+                self.creator = creation.fingerprint;
+                Some((creation.creator, Some((RoomRole::Admin, creation.fingerprint))))
+            } else {
+                let find_room = |id| (id == self.room).then_some(SignedFacts(self));
+                let check = verify_roster_event(self.cluster, &signed, &actor, now_ms, find_room);
+                // A node may not repeat an event, although a publisher may.
+                let RosterCheck::Next(change) = check.map_err(|it| refuse(&it.message))? else {
+                    return Err(elsewhere());
+                };
+                if sequence <= self.head_sequence {
+                    return Err(refuse("it stands before the event that it follows"));
+                }
+                self.apply_change(change, now_ms)
             };
-            let place = Entry { group: GroupId(1), index: self.height + 1, term: 1 };
-            let applied = self
-                .machine
-                .apply(place, Proposal { at_ms: event.created_ms, command: Some(command), ..Proposal::default() });
-            let is_its_own = event.room_id == self.room.0[..] && event.height == self.height;
-            let why = match applied.reply.reply {
-                Some(Reply::Rejected(reject)) => Some(reject.message),
-                _ if !is_its_own => Some("it belongs to another room, or to another place in the roster".into()),
-                _ if self.height > 0 && sequence <= self.head_sequence => {
-                    Some("it stands before the event that it follows".into())
-                }
-                _ => None,
-            };
-            if let Some(why) = why {
-                let message = format!("roster of room {}: event {} is not valid: {why}", self.room, self.height);
-                return Err(Error::new(ErrorCode::Corrupt, message));
+
+            self.latest_ms = now_ms;
+            if let Some((user, standing)) = subject {
+                self.record_role_and_key(sequence, user, standing);
             }
-            self.room_row = self.machine.room(self.room).unwrap_or_default();
-            self.record_role_and_key(sequence, &event.subject_user);
-            if matches!(event.op(), RosterOp::Create | RosterOp::Policy) {
-                self.guest_setting_changes.extend(event.guests.map(|guests| (sequence, guests)));
-                self.history_sharing_changes.push((sequence, self.policy().share_history));
-            }
-            if event.op() == RosterOp::Add {
-                self.latest_joins.insert(event.subject_user.clone(), (sequence, event.created_ms));
-            }
-            if event.op() == RosterOp::Remove && !event.returning_key.is_empty() {
-                self.rekey_removal_heights.insert(self.height);
-            }
-            for device in devices_ended_by(&event) {
-                self.ended_devices.entry(device).or_insert(sequence);
-            }
-            let invitation = event.invitation.as_ref().and_then(|it| it.invitation.as_ref()?.decode_unverified().ok());
-            self.invitation_keys.extend(invitation.map(|it: RoomInvitation| KeyId::of(&sha256(&it.invitation_key))));
-            self.head_sequence = sequence;
-            self.had_keyrings |= uses_keyrings(&self.room_row);
-            if self.height == 0 {
-                self.creator = event.subject_key_fingerprint[..].try_into().unwrap_or_default();
-            }
-            if let Ok(hash) = self.head()[..].try_into() {
-                self.creation.get_or_insert(hash);
-                if event.op() != RosterOp::Add {
-                    self.anchor = Some(hash);
-                }
-                self.event_sequences.insert(hash, sequence);
-                self.event_heights.insert(hash, self.height);
-                self.shared_history_events.extend(self.policy().share_history.then_some(hash));
-            }
-            self.height += 1;
+            self.record_event(sequence, signed.payload_hash(), event);
         }
         Ok(())
     }
 
-    fn record_role_and_key(&mut self, sequence: u64, about: &str) {
+    /// Applies a verified change to the room. Returns the user whom it concerns, with their new role and key.
+    fn apply_change(&mut self, change: RosterChange, now_ms: u64) -> Option<(Handle, RoleAndKey)> {
+        change.apply_to(&mut self.room_row);
+        match change.effect {
+            RosterEffect::Add { user, role, fingerprint } => Some((user, Some((role, fingerprint)))),
+            RosterEffect::End { user, .. } => Some((user, None)),
+            RosterEffect::Role { user, role, .. } => {
+                let standing = self.current_role_and_key(user.as_str()).map(|(_, fingerprint)| (role, fingerprint));
+                Some((user, standing))
+            }
+            RosterEffect::Policy { .. } => None,
+            RosterEffect::Close => {
+                self.room_row.closed_ms = now_ms.max(1);
+                None
+            }
+        }
+    }
+
+    fn current_role_and_key(&self, user: &str) -> RoleAndKey {
+        self.roles_and_keys_by_height.get(&user.parse::<Handle>().ok()?)?.last()?.1
+    }
+
+    /// Records a verified event, after its change was applied.
+    fn record_event(&mut self, sequence: u64, hash: [u8; 32], event: RosterEvent) {
         let epoch = self.signed_epoch();
         if self.signed_epochs.last().is_none_or(|(_, last)| *last != epoch) {
             self.signed_epochs.push((sequence, epoch));
         }
-        let Ok(user) = about.parse::<Handle>() else { return };
-        let member = self.machine.member(self.room, &user);
-        let standing = member.and_then(|row| Some((row.role(), row.key_fingerprint[..].try_into().ok()?)));
+        if matches!(event.op(), RosterOp::Create | RosterOp::Policy) {
+            self.guest_setting_changes.extend(event.guests.map(|guests| (sequence, guests)));
+            self.history_sharing_changes.push((sequence, self.policy().share_history));
+        }
+        if event.op() == RosterOp::Add {
+            self.latest_joins.insert(event.subject_user.clone(), (sequence, event.created_ms));
+        } else {
+            self.anchor = Some(hash);
+        }
+        if event.op() == RosterOp::Remove && !event.returning_key.is_empty() {
+            self.rekey_removal_heights.insert(self.height);
+        }
+        for device in devices_ended_by(&event) {
+            self.ended_devices.entry(device).or_insert(sequence);
+        }
+        let invitation = event.invitation.as_ref().and_then(|it| it.invitation.as_ref()?.decode_unverified().ok());
+        self.invitation_keys.extend(invitation.map(|it: RoomInvitation| KeyId::of(&sha256(&it.invitation_key))));
+        self.had_keyrings |= uses_keyrings(&self.room_row);
+        self.shared_history_events.extend(self.policy().share_history.then_some(hash));
+
+        self.creation.get_or_insert(hash);
+        self.event_sequences.insert(hash, sequence);
+        self.event_heights.insert(hash, self.height);
+        self.events.push(event.into());
+        self.head_sequence = sequence;
+        self.height += 1;
+    }
+
+    fn record_role_and_key(&mut self, sequence: u64, user: Handle, standing: RoleAndKey) {
         if standing.is_some() {
             let membership = self.head().first_chunk().copied().map_or(0, u64::from_be_bytes);
             self.membership_ids.entry(user.clone()).or_insert(membership);
@@ -416,7 +470,7 @@ impl Roster {
     }
 
     /// SHA-256 of the newest event.
-    pub fn head(&self) -> bytes::Bytes {
+    pub fn head(&self) -> Bytes {
         self.room_row.roster_hash.clone()
     }
 
@@ -461,9 +515,9 @@ impl Roster {
 
     /// Returns whether a delivered roster change is a verified event of this roster, at the sequence that the nodes
     /// report.
-    pub fn confirms_change(&self, change: &RosterChange) -> bool {
-        let event = change.entry.event.as_ref().map(Signed::payload_hash);
-        event.is_some_and(|event| self.event_sequences.get(&event) == Some(&change.sequence.0))
+    pub fn confirms_change(&self, entry: &RosterEntry, sequence: Sequence) -> bool {
+        let event = entry.event.as_ref().map(Signed::payload_hash);
+        event.is_some_and(|event| self.event_sequences.get(&event) == Some(&sequence.0))
     }
 
     /// Returns whether the room allowed guests (publishers who are not members) when the message at `sequence` was
@@ -491,10 +545,48 @@ impl Roster {
     }
 }
 
-/// Returns the sequence at which a message is checked against the roster. For an ephemeral message it is `u64::MAX`, so
-/// that the newest roster applies.
-pub(in crate::e2e) fn roster_sequence_of(message: &Received) -> u64 {
-    if message.ephemeral { u64::MAX } else { message.sequence.0 }
+/// What a roster's signed events say about its room. Grants are not signed, so only members have rights.
+struct SignedFacts<'a>(&'a Roster);
+
+impl RoomFacts for SignedFacts<'_> {
+    fn id(&self) -> RoomId {
+        self.0.room
+    }
+
+    fn room(&self) -> &RoomRow {
+        &self.0.room_row
+    }
+
+    fn member(&self, user: &str) -> Option<MemberRow> {
+        let (role, fingerprint) = self.0.current_role_and_key(user)?;
+        Some(MemberRow { role: role.into(), key_fingerprint: fingerprint.to_vec().into(), ..MemberRow::default() })
+    }
+
+    fn rights_of(&self, user: &str) -> Rights {
+        let Some(member) = self.member(user) else { return Rights::default() };
+        Rights { any: true, manage: member.role() == RoomRole::Admin, key_fingerprint: member.key_fingerprint }
+    }
+
+    fn find_event(&self, height: u64, hash: &[u8; 32]) -> Option<Sequence> {
+        let sequence = self.0.event_sequences.get(hash)?;
+        (self.0.event_heights.get(hash) == Some(&height)).then_some(Sequence(*sequence))
+    }
+
+    fn event_at(&self, height: u64) -> Option<PastEvent> {
+        self.0.events.get(usize::try_from(height).ok()?).cloned()
+    }
+
+    fn has_ended(&self, device: DeviceId) -> bool {
+        self.0.ended_devices.contains_key(&device)
+    }
+
+    fn takes_invitations(&self) -> bool {
+        true
+    }
+
+    fn check_can_drop_keyrings(&self) -> Result<(), Reject> {
+        Ok(())
+    }
 }
 
 /// Returns the value of the last change before `sequence`. `changes` must be sorted by their sequence.

@@ -9,9 +9,10 @@ use std::sync::{Mutex, PoisonError};
 
 use ed25519_dalek::VerifyingKey;
 use sha2::{Digest, Sha256};
+use unibus_proto::fields::{invalid, parse_hash};
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::{Document, SignatureError, sha256};
-use unibus_proto::v1::Signed;
+use unibus_proto::v1::{Reject, Signed};
 
 /// Maximum number of digests in the cache. The oldest are evicted first.
 const CACHE_CAPACITY: usize = 8_192;
@@ -25,11 +26,7 @@ struct VerifiedDigestCache {
 static CACHE: Mutex<Option<VerifiedDigestCache>> = Mutex::new(None);
 
 /// Checks that each of `keys` has signed the document, and decodes it.
-pub(crate) fn verify_cached<D: Document>(
-    cluster: ClusterId,
-    signed: &Signed,
-    keys: &[&[u8]],
-) -> Result<D, SignatureError> {
+pub fn verify_cached<D: Document>(cluster: ClusterId, signed: &Signed, keys: &[&[u8]]) -> Result<D, SignatureError> {
     let digest = compute_cache_key::<D>(cluster, signed, keys);
     if is_cached(&digest) {
         return signed.decode_unverified();
@@ -39,9 +36,20 @@ pub(crate) fn verify_cached<D: Document>(
     Ok(document)
 }
 
+/// Parses an Ed25519 key, and refuses keys under which signatures cannot be trusted.
+pub fn parse_public_key(bytes: &[u8], what: &str) -> Result<[u8; 32], Reject> {
+    let key = parse_hash(bytes, what)?;
+    match is_safe_public_key(&key) {
+        true => Ok(key),
+        false => {
+            Err(invalid(format!("{what}: found 32 bytes that are no usable Ed25519 public key; make a new identity")))
+        }
+    }
+}
+
 /// Returns whether an Ed25519 public key is safe for verifying signatures: it is a valid curve point, and not of small
 /// order.
-pub(crate) fn is_safe_public_key(key: &[u8; 32]) -> bool {
+fn is_safe_public_key(key: &[u8; 32]) -> bool {
     let digest = sha256(&[&b"key"[..], key].concat());
     if is_cached(&digest) {
         return true;

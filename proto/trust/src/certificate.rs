@@ -14,7 +14,7 @@ use unibus_proto::v1::{
     UserCertificate,
 };
 
-use crate::meta::device::verify_bundle;
+use crate::device::verify_bundle;
 use crate::signatures;
 
 /// Maximum size of a signed certificate, in bytes. Each of its filters takes at most 258 bytes.
@@ -39,6 +39,12 @@ pub struct Certified {
 }
 
 impl Certified {
+    /// Describes the rights of a key that is not the spare admin's.
+    #[doc(hidden)]
+    pub fn new(user: Handle, is_admin: bool, creates: Vec<SubjectFilter>) -> Self {
+        Self { user, is_admin, creates, is_spare_admin: false }
+    }
+
     /// Returns whether services accept a room with this subject that this key has created. Only the agent `NAME` and
     /// the user `USER` may create `agent.NAME.to.USER`.
     pub fn may_create(&self, subject: &Subject) -> bool {
@@ -55,7 +61,8 @@ impl Certified {
     }
 
     /// Returns whether the key may create a room under every subject that `filter` matches.
-    pub(crate) fn covers(&self, filter: &SubjectFilter) -> bool {
+    #[doc(hidden)]
+    pub fn covers(&self, filter: &SubjectFilter) -> bool {
         self.is_admin || self.creates.iter().any(|held| held.covers(filter))
     }
 
@@ -161,7 +168,7 @@ fn verify_path(
 }
 
 /// Verifies that a chain of certificates leads to `root`, and returns the first certificate of the chain.
-pub(crate) fn verify_certificate_chain(
+pub fn verify_certificate_chain(
     cluster: ClusterId,
     root: &[u8; 32],
     links: &[CertificateLink],
@@ -314,7 +321,7 @@ pub fn signer_ids(signer: &ActorProof) -> [KeyId; 2] {
 }
 
 /// Decodes the certificate in one link of a certificate chain, without checking its signature.
-pub(crate) fn decode_certificate(link: &CertificateLink) -> UserCertificate {
+pub fn decode_certificate(link: &CertificateLink) -> UserCertificate {
     link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 

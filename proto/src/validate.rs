@@ -1,16 +1,17 @@
-//! Validates a write of a key, lock or schedule, as far as that is possible without reading any rows.
+//! Validates messages, message ids and writes of state, as far as that is possible without reading any rows.
 
 use std::time::Duration;
 
 use prost::Message;
-use unibus_proto::limits::{DEVICE_BUNDLE_BYTES_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, STATE_VALUE_BYTES_MAX};
-use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, SEAL_BYTES};
-use unibus_proto::timetable::TIME_MS_MAX;
-use unibus_proto::v1::{OutgoingMessage, Reject, StateContent, StateKind, StateTerms, WriteStateRequest};
 
 use crate::fields::{invalid, require, require_at_most};
-use crate::publish::bad_size;
-use crate::publish::ids::check_id;
+use crate::limits::{
+    BODY_BYTES_MAX, DEVICE_BUNDLE_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX,
+    HEADERS_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, MESSAGE_ID_BYTES_MAX, STATE_VALUE_BYTES_MAX,
+};
+use crate::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, SEAL_BYTES};
+use crate::timetable::TIME_MS_MAX;
+use crate::v1::{Header, MessageId, OutgoingMessage, Reject, StateContent, StateKind, StateTerms, WriteStateRequest};
 
 /// Validates the fields of a write of a key, lock or schedule. Clients and the proposing node call it too, so that an
 /// invalid write costs no log entry.
@@ -87,5 +88,64 @@ fn check_schedule(what: &str, terms: &StateTerms) -> Result<(), Reject> {
     if let Some(header) = terms.headers.iter().find(|header| reserved.contains(&&*header.name)) {
         return Err(invalid(format!("{what}: the nodes set the header {}; leave it out", header.name)));
     }
-    bad_size(&OutgoingMessage { headers: terms.headers.clone(), ..OutgoingMessage::default() }).map_or(Ok(()), Err)
+    let message = OutgoingMessage { headers: terms.headers.clone(), ..OutgoingMessage::default() };
+    find_size_violation(&message, BODY_BYTES_MAX).map_or(Ok(()), Err)
+}
+
+/// Validates the fields of a message id, by which a room recognises duplicates.
+pub fn check_id(id: &MessageId) -> Result<(), Reject> {
+    require((1..=MESSAGE_ID_BYTES_MAX).contains(&id.text.len()) && id.producer_id.len() <= 8, || {
+        invalid(format!(
+            "message id: found {} bytes of text and {} of producer_id, expected 1 to {MESSAGE_ID_BYTES_MAX}, and none or 8",
+            id.text.len(),
+            id.producer_id.len()
+        ))
+    })?;
+    require(id.batch_index < id.batch_size.max(1), || {
+        invalid(format!(
+            "message id: found batch_index {}, expected less than {}",
+            id.batch_index,
+            id.batch_size.max(1)
+        ))
+    })?;
+    require(id.batch_size == 0 || id.alias.is_empty(), || invalid("message id: a batch takes no alias; leave it out"))?;
+    require_at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
+}
+
+/// Returns the rejection for a message whose body or headers violate the limits, or `None` if it is valid. `body_max` is
+/// the maximum size of its body in bytes.
+pub fn find_size_violation(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
+    let headers = &message.headers;
+    let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
+    let too_many = |what: &str, found: usize, most: usize| {
+        (found > most)
+            .then(|| invalid(format!("message: found {found} {what}, at most {most} are allowed; make it smaller")))
+    };
+    too_many("bytes of body", message.body.len(), body_max)
+        .or_else(|| too_many("headers", headers.len(), HEADERS_MAX))
+        .or_else(|| headers.iter().enumerate().find_map(|(at, header)| find_header_violation(at, header)))
+        .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
+}
+
+fn find_header_violation(at: usize, header: &Header) -> Option<Reject> {
+    let (name, value) = (header.name.len(), header.value.len());
+    let number = at + 1;
+    let message = if name == 0 {
+        format!("message: header {number}: its name is empty, expected 1 byte or more")
+    } else if name > HEADER_NAME_BYTES_MAX {
+        format!(
+            "message: header {number}: found {name} bytes of name, but a header's name can have at most \
+             {HEADER_NAME_BYTES_MAX} bytes; use a shorter name"
+        )
+    } else if value > HEADER_VALUE_BYTES_MAX {
+        format!(
+            "message: header {number}: found {value} bytes of value, but a header's value can have at most \
+             {HEADER_VALUE_BYTES_MAX} bytes; put larger data in the message body"
+        )
+    } else if header.name.chars().any(char::is_control) {
+        format!("message: header {number}: its name has control characters, expected none")
+    } else {
+        return None;
+    };
+    Some(invalid(message))
 }
