@@ -601,6 +601,40 @@ fn a_removed_encrypted_room_comes_back_for_its_members_and_omissions_are_counted
 }
 
 #[test]
+fn an_extract_finds_the_keys_that_the_backup_lacks() {
+    let dev = Dev::single();
+    dev.ok("unibusctl identity new bob --out . && unibusctl user add bob --key bob.pub");
+    let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
+    dev.ok(&format!("unibusctl profile add bob --identity bob.identity --ca dev/n1/client-ca.crt --node {node}"));
+    let bob = |command: &str| dev.ok(&format!("unibusctl --profile bob {command}"));
+    let admin = |command: &str| dev.ok(&format!("unibusctl --profile dev {command}"));
+    admin("room create joined --share-history");
+    admin("pub joined early");
+    admin("kv put joined HOST db1");
+    for room in ["kept", "removed"] {
+        admin(&format!("room create {room} --forward-secret"));
+        admin(&format!("room member add {room} bob"));
+        bob(&format!("sub {room} --from earliest --until-end"));
+    }
+
+    // The key of each message is still in bob's mailbox when he extracts its room.
+    for room in ["kept", "removed"] {
+        admin(&format!("pub {room} secret"));
+        admin("backup create saved");
+        if room == "removed" {
+            admin("room remove removed --yes");
+        }
+        bob(&format!("backup extract saved {room} --as copy.{room}"));
+        assert_eq!(bob(&format!("sub copy.{room} --from earliest --until-end --lines")), "secret\n");
+    }
+
+    admin("room member add joined bob");
+    bob("backup extract saved joined --as copy.joined");
+    assert_eq!(bob("sub copy.joined --from earliest --until-end --lines"), "early\n");
+    assert_eq!(bob("kv run copy.joined -- printenv HOST"), "db1\n");
+}
+
+#[test]
 fn a_whole_room_comes_back_for_a_service_that_pins_it() {
     for has_root in [false, true] {
         let dev = Dev::single();

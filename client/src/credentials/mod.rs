@@ -24,7 +24,7 @@ pub use profiles::{ProfileChoice, Profiles};
 use crate::e2e::{KeyStore, Trust};
 use crate::transport::known_ends::KnownEnds;
 use crate::transport::saved::SavedCluster;
-use crate::{Client, ClientConfig, Error, ErrorCode, ProfileNodes, Situation, TokioPlatform, Unibus};
+use crate::{Client, ClientConfig, Error, ErrorCode, ProfileNodes, RoomCreation, Situation, TokioPlatform, Unibus};
 
 /// The address under which a client knows a backup. Nothing resolves it or connects to it.
 const BACKUP_ADDRESS: &str = "backup:0";
@@ -179,6 +179,16 @@ impl Credentials {
             Client::unconnected(TokioPlatform::new(&self.ca).answered_by(saved), config, self.identity.clone());
         *client.core.ends.lock() = KnownEnds::disabled();
         client
+    }
+
+    /// Creates the bus with which one room of a backup is read, in order to copy it into the cluster of `live`. The
+    /// subject stands for the room of `creation`, which the caller vouches for, because the trust file may list a later
+    /// room by now. The bus knows the same ended keys as `live`.
+    #[doc(hidden)]
+    pub fn bus_for_copy(&self, saved: SavedCluster, creation: &RoomCreation, live: &Client) -> Unibus {
+        let client = self.backup_client(saved);
+        *client.core.ends.lock() = KnownEnds::new(live.known_ends());
+        self.bus(client).trusting(self.trust.clone().without_anchors().with_room(creation))
     }
 
     /// Creates a bus from a client, with the key store and the trust file of these credentials. Nothing is sent yet.

@@ -26,7 +26,6 @@ pub use crate::error::refusal::{Outlook, Refusal};
 pub use crate::message::ack::AckFuture;
 pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
 pub use backup::room_keys::{BackupStatus, Restored};
-pub use backup::saved_keys::SavedKeys;
 pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
 pub(crate) use keyrings::session::KeyringSession;
 pub use keyrings::succession::Replacement;

@@ -15,7 +15,6 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 use unibus_trust::Roster;
 
-use super::backup::saved::BackedUpRoom;
 use super::messages::inbound::InboundSession;
 use super::store::{KeyStore, Records, Store};
 use super::trust::people::GuestCache;
@@ -91,8 +90,6 @@ pub(super) struct SealerState {
     pub(super) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
     pub(super) keyring_cache: KeyringCache,
     pub(super) seen_firings: SeenFirings,
-    /// The room in a backup of the cluster, if this sealer decrypts messages from a backup.
-    pub(super) backed_up_room: Option<BackedUpRoom>,
     /// For each room, the first and the last sequence of the latest range that was read without a gap.
     pub(super) read_ranges: BTreeMap<RoomId, (u64, u64)>,
     /// For each room, the session id and the index of the last message that this program encrypted.

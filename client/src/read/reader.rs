@@ -10,7 +10,7 @@ use unibus_proto::position::Sequence;
 
 use super::page::{PageQuery, StoredPage};
 use crate::bus::{Unibus, invalid_error, parse_subject};
-use crate::e2e::{Opened, SavedKeys, Sealer};
+use crate::e2e::{Opened, Sealer};
 use crate::{
     Client, Error, Item, MessageRef, PageStart, Position, Received, RoomKey, RosterChange, Seen, Start, in_same_trace,
 };
@@ -289,9 +289,9 @@ impl Reader {
     }
 
     /// Decrypts messages as the nodes store them, such as those of a backup, and returns them in the same order.
-    /// Their room's roster proves who may have sent them, so the room must still exist, or be among the
-    /// [saved keys](Self::with_saved_keys). Messages of plaintext rooms are returned unchanged. A message that cannot be
-    /// decrypted has a refusal and an empty body.
+    /// Their room's roster proves who may have sent them, so the client must be able to look up the room.
+    /// Messages of plaintext rooms are returned unchanged. A message that cannot be decrypted has a refusal and an empty
+    /// body.
     ///
     /// Cancel safe.
     ///
@@ -307,20 +307,6 @@ impl Reader {
     #[doc(hidden)]
     pub async fn open(&self, messages: Vec<Received>) -> Result<Vec<Opened>, Error> {
         self.open_items(messages.into_iter().map(Item::Message).collect()).await
-    }
-
-    /// Makes the reader find keys in a backup of the cluster too, in order to [open](Self::open) messages from there. The
-    /// call does not wait, so there is nothing to cancel.
-    ///
-    /// ```no_run
-    /// # fn tour(bus: unibus_client::Unibus, keys: unibus_client::e2e::SavedKeys) -> Result<(), unibus_client::Error> {
-    /// let reader = bus.reader().with_saved_keys(keys.into());
-    /// # Ok(())
-    /// # }
-    /// ```
-    #[doc(hidden)]
-    pub fn with_saved_keys(self, keys: Arc<SavedKeys>) -> Self {
-        Self { sealer: Arc::new(self.sealer.with_saved_keys(keys)), ..self }
     }
 
     /// Decrypts items in a task of its own, because decryption must run to its end even if the caller stops waiting.

@@ -27,7 +27,6 @@ mod error;
 mod lock;
 mod reseal;
 mod resume;
-mod saved;
 mod watch;
 mod when;
 mod write;

@@ -1,6 +1,4 @@
-//! Keys in backups: the user's backup of room keys, and the keyrings in a backup of the cluster.
+//! The user's backup of room keys, and the recovery key that opens it.
 
 pub(super) mod recovery_key;
 pub(super) mod room_keys;
-pub(super) mod saved;
-pub(super) mod saved_keys;

@@ -109,8 +109,7 @@ impl Sealer {
     ) -> Result<bool, Error> {
         let room = message.room_id;
         let own = self.client.identity().handle.as_str();
-        let is_shared =
-            |roster: &&Roster| state.backed_up_room.is_none() && roster.shares_history_at(message.sequence.0);
+        let is_shared = |roster: &&Roster| roster.shares_history_at(message.sequence.0);
         let Some(roster) = state.rosters.get(&room).filter(is_shared) else { return Ok(false) };
         // A user who returns to a room gets its earlier messages before the event that has added them again.
         let has_left = roster.latest_join_of(own).is_some() && roster.role_and_key_at(own, u64::MAX).is_none();
@@ -196,7 +195,6 @@ impl Sealer {
         session_id: Bytes,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
         let Ok(id) = <[u8; 32]>::try_from(&keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
-        let is_only_in_backup = state.is_only_in_backup(room);
         let tickets = &mut state.keyring_cache;
         let known = tickets.keyrings.get(&id).cloned();
         if let Some(known) = known.clone().filter(|_| session_id.is_empty()) {
@@ -207,15 +205,9 @@ impl Sealer {
             return Ok(Err(Refusal::KeyPending));
         }
 
-        let request = GetKeyringRequest {
-            room: Some(RoomKey::from(room).wire()),
-            keyring_id: keyring_id.clone(),
-            session_id: session_id.clone(),
-        };
-        let mut answer = if is_only_in_backup { Default::default() } else { self.client.keyring(request).await? };
-        if let Some(saved) = &state.backed_up_room {
-            saved.keys.merge_into(&mut answer, self.client.identity(), &id, &session_id);
-        }
+        let request =
+            GetKeyringRequest { room: Some(RoomKey::from(room).wire()), keyring_id: keyring_id.clone(), session_id };
+        let answer = self.client.keyring(request).await?;
         let keyring = match (known, &answer.keyring) {
             (Some(known), _) => Ok(known),
             (None, Some(stored)) if stored.keyring.as_ref().is_none_or(|it| it.payload_hash() != id) => {

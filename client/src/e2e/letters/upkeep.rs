@@ -55,6 +55,19 @@ impl Sealer {
         self.ensure_keys_published(&mut *self.state.lock().await).await
     }
 
+    /// Saves the keys that wait in this device's mailbox in the key store. Does nothing unless the key store is
+    /// [on disk](Self::is_lasting).
+    #[doc(hidden)]
+    pub async fn collect_letters(&self) -> Result<(), Error> {
+        if !self.is_lasting().await? {
+            return Ok(());
+        }
+        let mut state = self.state.lock().await;
+        self.ensure_keys_published(&mut state).await?;
+        while self.read_letters(&mut state).await? {}
+        Ok(())
+    }
+
     /// Uploads one-time keys, unless another key store of this device has done so. A room with keyrings can have messages
     /// from when it was forward secret, whose keys come in letters. Replicas that share one identity can read it without
     /// one-time keys, and must not keep replacing each other's. Failures are only logged.

@@ -135,18 +135,13 @@ impl Sealer {
             // By id, because the subject may stand for another room by now.
             let subject =
                 message.subject.parse().map_err(|error| Error::new(ErrorCode::Invalid, format!("{error}")))?;
-            match self.client.room(message.room_id).await {
-                Ok(room) => {
-                    let room = Room { room_id: message.room_id.to_bytes(), ..room };
-                    if self.resolve_for(&subject, &room, LookupPurpose::Read).await?.is_none() {
-                        let mut state = self.state.lock().await;
-                        if room.policy.is_some_and(|policy| policy.sign) {
-                            return self.open_signed(&mut state, message).await;
-                        }
-                        return Ok(Opened { message, refusal: None, is_plain: true });
-                    }
+            let room = Room { room_id: message.room_id.to_bytes(), ..self.client.room(message.room_id).await? };
+            if self.resolve_for(&subject, &room, LookupPurpose::Read).await?.is_none() {
+                let mut state = self.state.lock().await;
+                if room.policy.is_some_and(|policy| policy.sign) {
+                    return self.open_signed(&mut state, message).await;
                 }
-                Err(error) => self.load_saved_roster(message.room_id, error).await?,
+                return Ok(Opened { message, refusal: None, is_plain: true });
             }
             state = self.state.lock().await;
         }
@@ -270,11 +265,7 @@ impl Sealer {
             }
             self.ensure_keys_published(state).await?;
             if is_read {
-                // Letters are sent only between the members of a room that exists.
-                let refusal = match state.is_only_in_backup(message.room_id) {
-                    true => Refusal::KeyPending,
-                    false => self.request_missing_key(state, message, id).await?,
-                };
+                let refusal = self.request_missing_key(state, message, id).await?;
                 state.missing_keys.insert(id.to_vec(), MissingKey { looked_up_at: now, was_expected: is_due, refusal });
                 return Ok(Some(refusal));
             }

@@ -12,7 +12,7 @@ use unibus_proto::v1::RoomPolicy;
 use unibus_trust::{Lineage, Roster};
 
 use super::acquaintance::{Acquaintance, VerifiedDevices};
-use crate::{Error, ErrorCode, Reason};
+use crate::{Error, ErrorCode, Reason, RoomCreation};
 
 const FORMAT: &str = "unibus.trust.v1";
 
@@ -392,6 +392,15 @@ impl Trust {
         for pinned in self.rooms.values_mut() {
             pinned.anchor = pinned.creation;
         }
+        self
+    }
+
+    /// Returns the same pins, except that the subject of `creation` stands for that room. If the room is pinned already,
+    /// its pin stays.
+    pub(crate) fn with_room(mut self, creation: &RoomCreation) -> Self {
+        let RoomCreation { subject, room, hash, .. } = creation;
+        let new = || PinnedRoom::new(subject.as_str(), *room, (*hash, *hash), Lineage::default());
+        self.insert(self.rooms.get(room).cloned().unwrap_or_else(new));
         self
     }
 

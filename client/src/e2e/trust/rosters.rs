@@ -90,9 +90,6 @@ impl Sealer {
         room: RoomId,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
-        if state.is_only_in_backup(room) {
-            return Ok(());
-        }
         if let Some(roster) = state.rosters.get_mut(&room) {
             self.fetch_and_apply_events(room, roster, page).await?;
             return self.check_roster(state, room, None).await;
@@ -205,8 +202,8 @@ impl Sealer {
         Ok(seen.trail.roll_back_for_restores(&notices).is_some_and(|rest| rest.pin().is_none()))
     }
 
-    /// Fails if a room's membership history from a cluster backup begins with a different creation event than the one
-    /// that this device remembers.
+    /// Fails if a room's membership history begins with a different creation event than the one that this device
+    /// remembers.
     pub(in crate::e2e) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
         self.read(|records| RosterPins::load(records, room)).await?.check_creation(room, roster)
     }

@@ -17,7 +17,7 @@ use serde_json::json;
 use unibus_client::e2e::{AckFuture, Opened, Refusal};
 use unibus_client::internal::{import_messages, import_part};
 use unibus_client::state::{Entry as StateEntry, StateKind};
-use unibus_client::{Client, Error, Importer, Reader, Received, RoomSettings};
+use unibus_client::{Client, Error, Importer, Received, RoomSettings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::files::data_dir;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
@@ -29,6 +29,7 @@ use unibus_proto::v1::{
     Delivery, RoomMember, RoomPolicy, RoomRole, RosterEntry, RosterEvent, StoredMessage, delivery::Entry,
 };
 
+use super::decryption::{SavedReader, VerifiedRoom};
 use super::members::{self, Members};
 use super::moved_parts::SequenceMap;
 use super::saved_files::SavedFiles;
@@ -38,7 +39,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count, thousands};
 use crate::base::warning::WarningCode;
 use crate::operations::origin::{OriginHeaders, place};
-use crate::session::{During, Session, bus, sealer};
+use crate::session::{During, Session, bus};
 use crate::terminal::args::{BackupExtractArgs, Global};
 
 /// Names of the headers that record where each copied message came from, who published it, and when.
@@ -62,18 +63,26 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let (room, new) = (&args.room, &args.new_room);
     require_folder("backup extract", &args.dir)?;
     let step = format!("extract {room} from {}", args.dir.display());
-    let saved = SavedRoom::open(&args.dir, args.at.as_deref(), room, out).map_err(|failure| failure.during(&step))?;
+    let session = Session::open(global, out)?;
+    let client = session.client.clone();
+    let (saved, contents) = SavedRoom::open(&args.dir, args.at.as_deref(), room, client.identity(), out)
+        .map_err(|failure| failure.during(&step))?;
     let policy = saved.row.policy.unwrap_or_default();
     if !policy.persist {
         return Err(Failure::local(format!("{step}: the room is ephemeral, so the backup has none of its messages")));
     }
-    let client = Session::open(global, out)?.client;
+    let verified = match contents {
+        Some(contents) => Box::pin(VerifiedRoom::open(&session, room, saved.id, contents)).await.map(Some),
+        None => Ok(None),
+    };
+    let verified = verified.map_err(|failure| failure.during(&step))?;
+    let reader = || verified.as_ref().map(VerifiedRoom::reader);
     let (unreadable, files) =
-        survey_messages(&client, &saved, args.skip_unreadable).await.map_err(|failure| failure.during(&step))?;
+        survey_messages(&saved, reader(), args.skip_unreadable).await.map_err(|failure| failure.during(&step))?;
 
     let mut omissions = Omissions::default();
-    let (roster, entries) =
-        read_members_and_state(&client, &saved, args).await.map_err(|failure| failure.during(&step))?;
+    let roster = verified.as_ref().map_or(&saved.members, |verified| &verified.members);
+    let entries = read_state(&saved, verified.as_ref(), args).await.map_err(|failure| failure.during(&step))?;
     let is_needed = |member: &&RoomMember| {
         args.with_members || entries.iter().any(|entry| entry.when().is_some() && entry.user == member.user)
     };
@@ -90,9 +99,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     let entries = state::select_entries_to_copy(entries, may_fire, &mut omissions);
     omissions.record_unsupported_items(&saved, args);
 
-    let id = create_destination_room(&client, new, &saved, &roster).await?;
+    let id = create_destination_room(&client, new, &saved, roster).await?;
     if policy.encrypt && room == new {
-        Box::pin(members::vouch_for_copy(&client, new, id, &roster, out)).await?;
+        Box::pin(members::vouch_for_copy(&client, new, id, roster, out)).await?;
     }
     let importer = open_importer(&client, new, &producer_name(&saved, &unreadable, &files)).await?;
     let known = importer.published_before();
@@ -112,7 +121,7 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         let counts = match done {
             Some(counts) => counts,
             None => {
-                let mut copy = MessageCopier::new(&client, &saved, new, importer, files, known).await?;
+                let mut copy = MessageCopier::new(&client, reader(), new, importer, files, known).await?;
                 let copied = copy.copy_entries(&saved, &unreadable, new, out).await;
                 copied.map_err(|failure| failure.during(format!("publish to {new}")))?
             }
@@ -127,8 +136,9 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
             let events: Vec<RosterEvent> =
                 events.into_iter().filter_map(|it| it.event?.decode_unverified().ok()).collect();
             members.add(&client, new, &events).await?;
-            if events.iter().all(|event| event.guests != Some(true)) {
-                admit_guests(&client, &saved, new).await?;
+            let took_guests = verified.as_ref().is_some_and(|verified| verified.takes_guests);
+            if took_guests && events.iter().all(|event| event.guests != Some(true)) {
+                admit_guests(&client, new).await?;
             }
         }
         Ok::<_, Failure>(ExtractCounts { keys, schedules, consumers: held.len() as u64, ..counts })
@@ -165,21 +175,19 @@ fn write_completion_marker(path: Option<PathBuf>, out: Output) {
     }
 }
 
-/// Returns the saved room's members, and its keys, locks and schedules. In an encrypted room, they are verified and
-/// decrypted first.
-async fn read_members_and_state(
-    client: &Client,
+/// Returns the saved room's keys, locks and schedules. In an encrypted room, they are verified and decrypted first.
+async fn read_state(
     saved: &SavedRoom,
+    verified: Option<&VerifiedRoom>,
     args: &BackupExtractArgs,
-) -> Result<(Vec<RoomMember>, Vec<StateEntry>)> {
-    let stored = if args.messages_only { Vec::new() } else { saved.state.clone() };
-    if !saved.row.policy.is_some_and(|policy| policy.encrypt) {
-        let entries = stored.into_iter().map(|entry| StateEntry::of_plaintext(&args.room, entry));
-        return Ok((saved.members.clone(), entries.collect()));
+) -> Result<Vec<StateEntry>> {
+    if args.messages_only || saved.state.is_empty() {
+        return Ok(Vec::new());
     }
-    let sealer = sealer(client.clone())?;
-    let opened = Box::pin(sealer.open_saved(&args.room, saved.keys.clone(), stored)).await;
-    let (members, entries) = opened.during("verify the room")?;
+    let Some(verified) = verified else {
+        return Ok(saved.state.iter().map(|entry| StateEntry::of_plaintext(&args.room, entry.clone())).collect());
+    };
+    let entries = verified.state().await?;
     let unreadable =
         entries.iter().filter(|entry| entry.kind() != StateKind::Lock).find_map(|entry| entry.value().err());
     match unreadable.filter(|_| !args.skip_unreadable) {
@@ -190,15 +198,14 @@ async fn read_members_and_state(
             first.refusal
         ))
         .remedy("run this command as a member who could read it at the time of the backup, or add --skip-unreadable")),
-        None => Ok((members, entries)),
+        None => Ok(entries),
     }
 }
 
-/// Allows guests (non-members with a publish grant) to publish to the room `new`, if the room in the backup allowed
-/// them.
-async fn admit_guests(client: &Client, saved: &SavedRoom, new: &Subject) -> Result<()> {
+/// Allows guests (non-members with a publish grant) to publish to the room `new`.
+async fn admit_guests(client: &Client, new: &Subject) -> Result<()> {
     let step = format!("admit guests to {new}");
-    if saved.keys.takes_guests(client.cluster_id()) && !client.room(new).await.during(&step)?.guests {
+    if !client.room(new).await.during(&step)?.guests {
         client.update_room_with(new, |settings| settings.guests(true)).await.during(&step)?;
     }
     Ok(())
@@ -476,22 +483,13 @@ async fn find_completed_copy(
 const FULL_RESTORE_REMEDY: &str =
     "restore the whole backup as a separate cluster: unibus-node restore DIR --hosts cluster.toml";
 
-/// Returns the reader that decrypts the saved room's messages, or `None` if the room is not encrypted.
-fn open_reader(client: &Client, saved: &SavedRoom) -> Result<Option<Reader>> {
-    if !saved.row.policy.is_some_and(|policy| policy.encrypt) {
-        return Ok(None);
-    }
-    Ok(Some(bus(client.clone())?.reader().with_saved_keys(saved.keys.clone())))
-}
-
 /// Reads every message of the backup's room before anything is copied. Returns the sequences of those that this device
 /// cannot decrypt, and the room's files. Fails if there are such messages, unless `may_be_skipped` is set.
 async fn survey_messages(
-    client: &Client,
     saved: &SavedRoom,
+    reader: Option<SavedReader>,
     may_be_skipped: bool,
 ) -> Result<(BTreeSet<u64>, SavedFiles)> {
-    let reader = open_reader(client, saved)?;
     let mut files = SavedFiles::default();
     let mut unreadable = BTreeSet::new();
     let mut first = None;
@@ -562,8 +560,8 @@ impl DecryptionBatch {
     }
 }
 
-/// Decrypts messages of the saved room, and fails if one is unreadable. Plaintext messages are returned unchanged.
-async fn decrypt_all(reader: &Reader, messages: Vec<Received>) -> Result<Vec<Received>> {
+/// Decrypts messages of the saved room, and fails if one is unreadable.
+async fn decrypt_all(reader: &SavedReader, messages: Vec<Received>) -> Result<Vec<Received>> {
     let mut opened = Vec::with_capacity(messages.len());
     for Opened { message, refusal, .. } in reader.open(messages).await.during("decrypt a message")? {
         match refusal {
@@ -627,7 +625,7 @@ struct ExtractCounts {
 struct MessageCopier {
     importer: Importer,
     /// Decrypts the saved messages, if the saved room is encrypted.
-    reader: Option<Reader>,
+    reader: Option<SavedReader>,
     batch: DecryptionBatch,
     /// The acknowledgements that are still awaited, oldest first. For a part of an uploaded file, the first element is
     /// the part's sequence in the backup.
@@ -647,7 +645,7 @@ struct MessageCopier {
 impl MessageCopier {
     async fn new(
         client: &Client,
-        saved: &SavedRoom,
+        reader: Option<SavedReader>,
         new: &Subject,
         importer: Importer,
         files: SavedFiles,
@@ -660,7 +658,7 @@ impl MessageCopier {
         };
         Ok(Self {
             importer,
-            reader: open_reader(client, saved)?,
+            reader,
             files,
             batch: DecryptionBatch::default(),
             pending_acks: VecDeque::new(),

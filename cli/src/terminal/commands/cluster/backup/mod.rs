@@ -2,6 +2,7 @@
 
 mod consumers;
 mod create;
+mod decryption;
 mod extract;
 mod kept;
 mod members;

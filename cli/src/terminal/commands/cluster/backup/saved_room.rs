@@ -5,18 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use unibus_client::e2e::SavedKeys;
 use unibus_machine::key::{Key, ordinal, range_of_room};
 use unibus_machine::{Machine, MemoryRows, Rows};
 use unibus_proto::backup::{BackupDir, BackupError, cluster_of};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
+use unibus_proto::files::Identity;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
 use unibus_proto::row::{DirectoryRow, MemberRow, RoomIdsRow, RoomRow, SpanRow, SubjectRow};
@@ -26,6 +25,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{BackupRecord, Delivery, RoomMember, SavedConsumer, StateEntry, delivery::Entry};
 
 use super::PROGRESS_INTERVAL;
+use super::offline::BackupContents;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes};
 
@@ -40,9 +40,6 @@ pub struct SavedRoom {
     pub id: RoomId,
     /// The room's stored record, with its policy and sequences, at the time of the backup.
     pub row: RoomRow,
-    /// The room's encryption keys as the backup has stored them (its keyrings), which are needed to decrypt its
-    /// messages.
-    pub keys: Arc<SavedKeys>,
     /// The room's members as the nodes had recorded them, sorted by handle.
     pub members: Vec<RoomMember>,
     /// The room's keys, locks and schedules.
@@ -87,7 +84,14 @@ struct SegmentFile {
 
 impl SavedRoom {
     /// Opens the room `subject` in the backup `name` of the folder `dir`, or in the newest backup if `name` is `None`.
-    pub fn open(dir: &Path, name: Option<&str>, subject: &Subject, out: Output) -> Result<Self> {
+    /// If the room is encrypted, it also returns the contents with which `reader` verifies and decrypts it.
+    pub fn open(
+        dir: &Path,
+        name: Option<&str>,
+        subject: &Subject,
+        reader: &Identity,
+        out: Output,
+    ) -> Result<(Self, Option<BackupContents>)> {
         let backups = BackupDir::open(dir);
         let (name, record) = load_record(&backups, name)?;
         let snapshot = |group| Snapshot::open(&backups, dir.join(&name), &record, group);
@@ -97,22 +101,20 @@ impl SavedRoom {
             return Err(room_not_found_error(subject, &name, &meta.read_room_subjects()?));
         };
         let id = RoomId::from_bytes(&found.room_id).map_err(|error| Failure::local(error.to_string()))?;
-        let shard = meta.read_row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
-        let shard = snapshot(GroupId(shard))?;
+        let group = meta.read_row::<DirectoryRow>(&Key::Directory(id))?.unwrap_or_default().shard;
+        let shard = snapshot(GroupId(group))?;
         let row = shard.read_row::<RoomRow>(&Key::Room(id))?;
         let row = row.ok_or_else(|| {
             Failure::local(format!("backup {name}: room {subject} was still being created when the backup was taken"))
         })?;
         let timeline = shard.read_timeline(id, &row, out)?;
-        let mut keys = SavedKeys::new(id);
-        for first in keys.first_rows() {
-            shard.visit_rows_from(&first, |key, value| key[0] == first[0] && keys.insert(key, value))?;
-        }
+        let load = || BackupContents::load_for_copy(&record, &meta, (group, &shard), (id, row.clone()), reader);
+        let contents = row.policy.is_some_and(|policy| policy.encrypt).then(load).transpose()?;
         let members = shard.read_members(id)?;
         let state = shard.read_state_entries(id)?;
         let consumers = shard.read_consumers(id)?;
         let message_ids = shard.read_row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
-        Ok(Self { id, row, keys: keys.into(), members, state, consumers, message_ids, timeline })
+        Ok((Self { id, row, members, state, consumers, message_ids, timeline }, contents))
     }
 
     /// Iterates over the room's entries, starting at the oldest retained one. Skips messages that were erased or had a

@@ -176,8 +176,12 @@ impl BackupContents {
             return Ok(v1::GetKeyringResponse::default());
         };
         let session = <[u8; 32]>::try_from(&request.session_id[..]).ok();
+        let mut keyring = shard.keyring(room.id, &id, &self.readers);
+        if let (Some(keyring), Some(later)) = (&mut keyring, self.later_wraps.get(&id)) {
+            keyring.wraps.extend_from_slice(later);
+        }
         Ok(v1::GetKeyringResponse {
-            keyring: shard.keyring(room.id, &id, &self.readers),
+            keyring,
             ticket: session.and_then(|session| shard.ticket(room.id, &id, &session)).unwrap_or_default(),
         })
     }

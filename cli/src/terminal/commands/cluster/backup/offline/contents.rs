@@ -14,7 +14,7 @@ use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
 use unibus_proto::row::RoomRow;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{Room, RoomRole, StateEntry};
+use unibus_proto::v1::{BackupRecord, Room, RoomRole, StateEntry};
 use unibus_trust::uses_keyrings;
 
 use super::index::IndexedTimeline;
@@ -44,6 +44,8 @@ pub enum RoomPart {
     Messages,
     /// The keys. The segment files are then not read, however large or damaged they are.
     Keys,
+    /// What decrypts the room, and all its keys, locks and schedules, even those that have expired since the backup.
+    WholeState,
 }
 
 /// The rooms of a backup that one command reads, with the rows that are needed to verify them.
@@ -51,6 +53,9 @@ pub struct BackupContents {
     pub cluster: ClusterId,
     /// The ids under which keyrings are wrapped for the reader.
     pub readers: [DeviceId; 2],
+    /// The wraps for the reader that a running cluster has, by the id of their keyring. They include the keys that were
+    /// shared after the backup.
+    pub later_wraps: BTreeMap<[u8; 32], Vec<Bytes>>,
     pub meta: Machine<MemoryRows>,
     pub shards: BTreeMap<u32, Machine<MemoryRows>>,
     pub rooms: BTreeMap<RoomId, LoadedRoom>,
@@ -80,19 +85,16 @@ impl BackupContents {
         let backups = BackupDir::open(dir);
         let (name, record) = load_record(&backups, name)?;
         let snapshot = |group: u32| Snapshot::open(&backups, dir.join(&name), &record, GroupId(group));
-        let meta = snapshot(0)?.load_rows(|key, _| META_KINDS.contains(&key[0]))?;
+        let mut contents = Self::without_rooms(&record, &snapshot(0)?, reader)?;
         let mut by_shard = BTreeMap::<u32, BTreeSet<RoomId>>::new();
-        for (subject, id) in meta.directory_page(None, usize::MAX) {
+        for (subject, id) in contents.meta.directory_page(None, usize::MAX) {
             if filter.matches(&subject)
-                && let Some(listed) = meta.directory(id)
+                && let Some(listed) = contents.meta.directory(id)
             {
                 by_shard.entry(listed.shard).or_default().insert(id);
             }
         }
 
-        let feature_level = record.source.as_ref().map_or(0, |source| source.feature_level);
-        let mut shards = BTreeMap::new();
-        let mut rooms = BTreeMap::new();
         for (shard, ids) in by_shard {
             let saved = snapshot(shard)?;
             let machine = saved.load_rows(|key, value| is_needed(key, value, &ids, part))?;
@@ -108,20 +110,14 @@ impl BackupContents {
                     RoomPart::Messages => {
                         Some(IndexedTimeline::new(saved.read_timeline(id, &row, out)?, machine.log_time())?)
                     }
-                    RoomPart::Keys => None,
+                    RoomPart::Keys | RoomPart::WholeState => None,
                 };
-                let description = Room {
-                    shard,
-                    own_role: role.unwrap_or(RoomRole::Reader).into(),
-                    feature_level,
-                    history: machine.history(),
-                    ..describe_room(id, &row)
-                };
-                rooms.insert(id, LoadedRoom { id, row, description, timeline });
+                let description = describe_room(id, &row, role, (shard, &machine), &record);
+                contents.rooms.insert(id, LoadedRoom { id, row, description, timeline });
             }
-            shards.insert(shard, machine);
+            contents.shards.insert(shard, machine);
         }
-        if rooms.is_empty() {
+        if contents.rooms.is_empty() {
             let why = format!("backup {name} has no such room that {} may read", reader.handle);
             return Err(Failure::of_code(ErrorCode::RoomNotFound, why).remedy(
                 "an older backup may contain the room: list them with `unibusctl backup list FOLDER`, and select one \
@@ -130,18 +126,47 @@ impl BackupContents {
         }
 
         out.hint(format!("reading backup {name}"));
-        let readers = [reader.device_id(), stand_in_device(reader.user_key.as_bytes())];
-        Ok(Self { cluster: cluster_of(&record), readers, meta, shards, rooms })
+        Ok(contents)
+    }
+
+    /// Loads what is needed to verify and decrypt the room `id`, whose entries the caller reads from the files itself.
+    /// `reader` need not have been a member, because the keys may have been shared after the backup.
+    pub fn load_for_copy(
+        record: &BackupRecord,
+        meta: &Snapshot,
+        (shard, saved): (u32, &Snapshot),
+        (id, row): (RoomId, RoomRow),
+        reader: &Identity,
+    ) -> Result<Self> {
+        let mut contents = Self::without_rooms(record, meta, reader)?;
+        let ids = BTreeSet::from([id]);
+        let machine = saved.load_rows(|key, value| is_needed(key, value, &ids, RoomPart::WholeState))?;
+        let role = machine.member(id, &reader.handle).map(|member| member.role());
+        let description = describe_room(id, &row, role, (shard, &machine), record);
+        contents.rooms.insert(id, LoadedRoom { id, row, description, timeline: None });
+        contents.shards.insert(shard, machine);
+        Ok(contents)
+    }
+
+    fn without_rooms(record: &BackupRecord, meta: &Snapshot, reader: &Identity) -> Result<Self> {
+        Ok(Self {
+            cluster: cluster_of(record),
+            readers: [reader.device_id(), stand_in_device(reader.user_key.as_bytes())],
+            later_wraps: BTreeMap::new(),
+            meta: meta.load_rows(|key, _| META_KINDS.contains(&key[0]))?,
+            shards: BTreeMap::new(),
+            rooms: BTreeMap::new(),
+        })
     }
 }
 
-/// Returns whether a shard's row is needed to read `part` of `rooms`. Keys that have expired since the backup are not.
+/// Returns whether a shard's row is needed to read `part` of `rooms`.
 fn is_needed(key: &[u8], value: &Bytes, rooms: &BTreeSet<RoomId>, part: RoomPart) -> bool {
     let is_of_room = key[1..].first_chunk::<16>().is_some_and(|id| rooms.contains(&RoomId(*id)));
     let has_expired = || StateEntry::decode(value.clone()).is_ok_and(|entry| (1..=now_ms()).contains(&entry.due_ms));
     match key[0] {
         ordinal::GROUP => true,
-        ordinal::ENTRY => is_of_room && part == RoomPart::Keys && !has_expired(),
+        ordinal::ENTRY => is_of_room && (part == RoomPart::WholeState || (part == RoomPart::Keys && !has_expired())),
         kind => is_of_room && ROOM_KINDS.contains(&kind),
     }
 }
@@ -161,8 +186,19 @@ fn check_readable(row: &RoomRow, role: Option<RoomRole>, reader: &Identity) -> R
     Ok(())
 }
 
-fn describe_room(id: RoomId, row: &RoomRow) -> Room {
+/// Describes a room as a node would have, to a reader with `role` in it.
+fn describe_room(
+    id: RoomId,
+    row: &RoomRow,
+    role: Option<RoomRole>,
+    (shard, machine): (u32, &Machine<MemoryRows>),
+    record: &BackupRecord,
+) -> Room {
     Room {
+        shard,
+        own_role: role.unwrap_or(RoomRole::Reader).into(),
+        feature_level: record.source.as_ref().map_or(0, |source| source.feature_level),
+        history: machine.history(),
         room_id: id.to_bytes(),
         subject: row.subject.clone(),
         policy: row.policy,

@@ -1,7 +1,8 @@
 //! The option `--backup`, with which `sub`, `kv get`, `kv export` and `blob get` read a backup in place of the cluster.
 //!
-//! The commands run unchanged, with a client whose calls the backup answers. `contents.rs` verifies and loads what a
-//! command needs, `index.rs` finds entries in the segment files, and `calls.rs` answers the calls.
+//! The commands run unchanged, with a client whose calls the backup answers. `backup extract` decrypts with such a
+//! client too. `contents.rs` verifies and loads what a command needs, `index.rs` finds entries in the segment files, and
+//! `calls.rs` answers the calls.
 
 mod calls;
 mod contents;
@@ -16,7 +17,9 @@ use crate::base::output::Output;
 use crate::base::parse::StartAt;
 use crate::session::identity_without_cluster;
 use crate::terminal::args::{BlobCommand, Command, Global, KvCommand, SubArgs};
-use contents::{BackupContents, RoomPart};
+pub(super) use calls::serve;
+pub(super) use contents::BackupContents;
+use contents::RoomPart;
 
 /// Opens the backup that `command` names with `--backup`, if any, and returns the options under which the command reads
 /// it. Every file that the command needs is verified here, so a damaged backup causes no output.
@@ -44,7 +47,7 @@ pub fn open(command: &Command, global: &Global, out: Output) -> Result<Option<Gl
     };
     let contents = BackupContents::load(&dir, name, &filter, part, reader, out)
         .map_err(|failure| failure.during(format!("read {filter} from {}", path.display())))?;
-    Ok(Some(Global { saved_cluster: Some(calls::serve(contents)), ..global.clone() }))
+    Ok(Some(Global { saved_cluster: Some(serve(contents)), ..global.clone() }))
 }
 
 fn filter_of(subject: &Subject) -> SubjectFilter {
