@@ -12,7 +12,7 @@ const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const UNCODED: [(&str, &str, &[&str]); 6] = [
     ("cli/src", r#"(?i)"warning:"#, &[]),
     ("client/c/src", r"warn!|eprintln!", &[]),
-    ("client/src", r"warn!\(\s*(?:[^w\s]|w[^a])", &[]),
+    ("client/src", r"warn!\(", &["transport/warnings.rs"]),
     ("client/go", r#"slog\.Warn|LevelWarn|"warning:"#, &["fault/warning.go", "credentials/exposure.go"]),
     ("client/python/src", r"log\.warning\(|logging\.WARNING", &["_errors.py"]),
     ("client/typescript/src", r"(?:console|[lL]ogger)\.warn\(", &[]),

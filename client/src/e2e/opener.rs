@@ -12,6 +12,7 @@ use unibus_proto::warning::WarningCode;
 
 use super::messages::ahead::ParallelDecryption;
 use super::{Opened, Refusal, Sealer};
+use crate::transport::warnings;
 use crate::{Error, ErrorCode, Item, Reason, Received, Situation};
 
 /// Decrypts the messages of encrypted rooms, verifies those of signed rooms, and passes all others through.
@@ -199,8 +200,7 @@ impl Opener {
             ErrorCode::Forbidden if error.has(Reason::NotCertified) => Refusal::Misbound,
             _ => return Err(error),
         };
-        let code = WarningCode::RoomRefused.as_str();
-        tracing::warn!(warning = code, %error, "the messages of a room cannot be decrypted");
+        warnings::log(&WarningCode::RoomRefused.with(format!("the messages of a room cannot be decrypted: {error}")));
         self.room_error = Some(error);
         Ok(refusal)
     }

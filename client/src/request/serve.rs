@@ -21,6 +21,7 @@ use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
 use crate::headers::FAILED;
 use crate::transport::platform::{SharedPlatform, timeout};
 use crate::transport::trace;
+use crate::transport::warnings;
 use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError};
 
 /// Default time limit of a handler. It is far longer than requesters wait, yet a hung handler frees its place.
@@ -244,7 +245,7 @@ fn reason_for_requester<E: Display + 'static>(error: &E) -> String {
     if let Some(ServiceError { reason }) = any.downcast_ref().or_else(boxed) {
         return reason.clone();
     }
-    tracing::warn!(warning = WarningCode::HandlerFailed.as_str(), "a request has failed: {error}");
+    warnings::log(&WarningCode::HandlerFailed.with(format!("a request has failed: {error}")));
     type_name::<E>().into()
 }
 

@@ -22,6 +22,7 @@ use crate::bus::closing::{Closing, Participant};
 use crate::bus::invalid_error;
 use crate::transport::platform::timeout;
 use crate::transport::retries;
+use crate::transport::warnings;
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// A holder considers its lock lost this long before it can expire, because the cluster's clock can jump that far when
@@ -120,8 +121,8 @@ impl Acquire {
             _ if left.is_zero() => return Err(refusal),
             StateError::LocksPaused { remaining } => platform.sleep(remaining.min(left)).await,
             StateError::Failed(error) => {
-                let code = WarningCode::Outage.as_str();
-                tracing::warn!(warning = code, lock = self.name, %error, "a request for a lock waits for the cluster");
+                let message = format!("a request for the lock {:?} waits for the cluster: {error}", self.name);
+                warnings::log(&WarningCode::Outage.with(message));
                 platform.sleep(CLOCK_CHECK_INTERVAL_MAX.min(left)).await;
             }
             _ => {}

@@ -10,6 +10,7 @@ use unibus_proto::warning::WarningCode;
 
 use super::{Entry, RoomState, StateError};
 use crate::e2e::{Refusal, ValueRank};
+use crate::transport::warnings;
 use crate::{Error, ErrorCode};
 
 /// Time for which one call of a watch waits for changes. It is shorter than the time after which the client gives up on
@@ -130,9 +131,8 @@ impl Watch {
                 Ok(Some(change)) => return Ok(change),
                 Ok(None) => {}
                 Err(error) if error.is_transient() && self.has_begun => {
-                    let code = WarningCode::Outage.as_str();
-                    let room = self.state.subject();
-                    tracing::warn!(warning = code, %room, %error, "a watch waits for the cluster");
+                    let message = format!("a watch of {} waits for the cluster: {error}", self.state.subject());
+                    warnings::log(&WarningCode::Outage.with(message));
                     self.state.core().platform.sleep(OUTAGE_PAUSE).await;
                 }
                 Err(error) => return Err(error.into()),

@@ -34,9 +34,6 @@ pub enum ClientEvent {
         /// Number of messages.
         count: usize,
     },
-    /// This device's key store was older than the state that the nodes remember: it was restored from a copy, lost, or
-    /// is in use on a second machine. The device has made new keys for encrypted rooms.
-    KeysSetBack,
     /// An attempt failed and is repeated.
     Retrying {
         /// The error of the attempt.

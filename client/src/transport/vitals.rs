@@ -11,6 +11,7 @@ use unibus_proto::warning::WarningCode;
 
 use crate::Error;
 use crate::transport::event::EventBroadcaster;
+use crate::transport::warnings;
 
 /// Whether a [`Unibus`](crate::Unibus) can currently use its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,7 +142,7 @@ impl ClientHealth {
     pub fn report(&self, event: ConnectionEvent) {
         self.outages.add(usize::from(event.kind == ConnectionChange::Disconnected));
         if event.is_warning() {
-            tracing::warn!(warning = WarningCode::Outage.as_str(), "{event}");
+            warnings::log(&WarningCode::Outage.with(event.to_string()));
         } else {
             tracing::info!("{event}");
         }

@@ -1,12 +1,18 @@
-//! The warnings of a client that no result or event carries to the caller.
+//! The outlet through which every warning of the SDK leaves it.
 
 use parking_lot::Mutex;
 use unibus_proto::warning::Warning;
 
 type Listener = Box<dyn Fn(Warning) + Send>;
 
-/// Logs the warnings of one client, and passes them to the programs that have no subscriber for `tracing`: `unibusctl`
-/// and the library behind Python and TypeScript.
+/// Logs a warning that a result or an event also tells the caller about. Listeners do not get it, because their programs
+/// report it from there, together with its job or request.
+pub(crate) fn log(warning: &Warning) {
+    tracing::warn!(warning = warning.code.as_str(), "{}", warning.message);
+}
+
+/// The listeners for one client's warnings. They belong to the programs that have no subscriber for `tracing`:
+/// `unibusctl` and the library behind Python and TypeScript.
 #[derive(Default)]
 pub(crate) struct Warnings {
     listeners: Mutex<Vec<Listener>>,
@@ -18,9 +24,10 @@ impl Warnings {
         self.listeners.lock().push(Box::new(listener));
     }
 
-    /// Logs a warning, and returns when all listeners have it, so that it is not lost if the program ends next.
+    /// Logs a warning that no result or event carries. Returns when all listeners have it, so that it is not lost if the
+    /// program ends next.
     pub fn raise(&self, warning: &Warning) {
-        tracing::warn!(warning = warning.code.as_str(), "{}", warning.message);
+        log(warning);
         for listener in self.listeners.lock().iter() {
             listener(warning.clone());
         }

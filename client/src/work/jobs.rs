@@ -17,6 +17,7 @@ use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid_error;
 use crate::e2e::Refusal;
 use crate::transport::retries;
+use crate::transport::warnings;
 use crate::{Consumer, Error, ErrorCode, Received, in_same_trace};
 
 /// Maximum number of undecryptable messages that are remembered until the program calls [`Jobs::take_deferred`].
@@ -223,11 +224,8 @@ impl Jobs {
             Delivery::Job(job, lease) => Some(LeasedJob { job, lease }),
             Delivery::Deferred(message, refusal) => {
                 let Received { subject, sequence, .. } = &message;
-                let code = WarningCode::MessageUnreadable.as_str();
-                tracing::warn!(
-                    warning = code, %subject, %sequence, %refusal,
-                    "a job cannot be decrypted and is deferred"
-                );
+                let text = format!("sequence {sequence} of {subject} cannot be decrypted and is deferred: {refusal}");
+                warnings::log(&WarningCode::MessageUnreadable.with(text));
                 let mut deferred = self.deferred.lock();
                 if deferred.len() == DEFERRED_MESSAGES_MAX {
                     deferred.pop_front();

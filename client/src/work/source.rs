@@ -21,6 +21,7 @@ use super::{ConsumerSetup, Job, JobError, JobOutcome, Notice, Worker, consumers,
 use crate::bus::parse_room_id;
 use crate::e2e::{Opener, Refusal};
 use crate::transport::platform::timeout;
+use crate::transport::warnings;
 use crate::{
     Client, Consumer, Error, ErrorCode, Fetched, Item, Position, Received, RoomKey, RoomsConsumer, SharedPlatform,
     Start, Unibus,
@@ -170,7 +171,7 @@ impl JobSource {
     }
 
     pub(super) fn queue_notice(&self, notice: Notice) {
-        tracing::warn!(warning = notice.warning().code.as_str(), consumer = %self.name, "{notice}");
+        warnings::log(&notice.warning().code.with(format!("consumer {}: {notice}", self.name)));
         let mut notices = self.notices.lock();
         if notices.len() == NOTICES_MAX {
             notices.pop_front();
@@ -309,8 +310,7 @@ impl JobSource {
             job.content_error = Some(Box::new(error));
             return Ok(());
         }
-        let code = WarningCode::HandlerFailed.as_str();
-        tracing::warn!(warning = code, consumer = %self.name, "a job has failed: {error}");
+        warnings::log(&WarningCode::HandlerFailed.with(format!("consumer {}: a job has failed: {error}", self.name)));
         Err(JobError::of_unloaded_file(&error))
     }
 

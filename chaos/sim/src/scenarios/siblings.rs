@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::future::{select, try_join_all};
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
-use unibus_client::internal::open_sealed;
-use unibus_client::{ClientEvent, Error, Platform};
+use unibus_client::internal::{on_warning, open_sealed};
+use unibus_client::{Error, Platform};
+use unibus_proto::warning::WarningCode;
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::invariants::Violation;
@@ -68,7 +69,8 @@ impl Siblings<'_> {
     /// All programs find an empty store, and none may mistake the keys of another for a restored copy.
     async fn begin_together(&mut self) -> Result<(), Violation> {
         let carol = self.program(CAROL, "carol").await?;
-        let mut events = self.scene.people[BOB].events();
+        let (sender, warnings) = std::sync::mpsc::channel();
+        on_warning(&self.scene.people[BOB], move |warning| _ = sender.send(warning.code));
         let delays: Vec<Duration> = (0..PROGRAMS).map(|_| Duration::from_millis(self.random.below(30))).collect();
 
         let run_program = async |(number, delay): (usize, Duration)| {
@@ -83,7 +85,7 @@ impl Siblings<'_> {
         let said = try_join_all(delays.into_iter().enumerate().map(run_program)).await?;
         self.said.extend(said.into_iter().flatten());
 
-        if std::iter::from_fn(|| events.try_recv().ok()).any(|event| matches!(event, ClientEvent::KeysSetBack)) {
+        if warnings.try_iter().any(|code| code == WarningCode::KeyStoreReset) {
             return Err(broken("a program has discarded the keys of an intact store".into()));
         }
         self.expect_all("siblings-began", &carol).await

@@ -11,6 +11,7 @@ use unibus_proto::v1::{CheckAccessResponse, Grant, PrincipalGrants, Right, Room,
 use super::ending::Aftermath;
 use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
+use crate::base::warning::WarningCode;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
@@ -91,7 +92,10 @@ pub async fn add(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
     if rights.contains(&RightArg::Create) {
         root::warn_if_missing(cx).await;
         if cx.client.root().is_some() && matches!(principal, Principal::Role(_)) {
-            cx.hint("note: services accept the rooms only of admins, and of users who have this grant by name");
+            cx.warn(
+                WarningCode::UserUncertified
+                    .with("services accept the rooms only of admins, and of users who have this grant by name"),
+            );
         }
     }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })

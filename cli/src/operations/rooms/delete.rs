@@ -10,6 +10,7 @@ use super::usage;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, count, thousands};
 use crate::base::time::rfc3339;
+use crate::base::warning::WarningCode;
 use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -100,10 +101,10 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
         client.remove_room_with_id(subject, id).await.during(step)?;
     }
     if force && room.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
-        cx.hint(format!(
-            "note: devices that knew the room refuse a new one with its subject. People then run `unibusctl room accept-new \
+        cx.warn(WarningCode::RoomRefused.with(format!(
+            "devices that knew the room refuse a new one with its subject. People then run `unibusctl room accept-new \
              {subject}`, and services need `unibusctl service refresh --forget-pins FILE`"
-        ));
+        )));
     }
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Room })
 }

@@ -13,7 +13,7 @@ use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::store::Records;
-use crate::{ClientEvent, Error, ErrorCode};
+use crate::{Error, ErrorCode};
 
 /// The interval at which a publisher checks its mailbox for key requests.
 const MAILBOX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -242,7 +242,6 @@ impl Sealer {
              elsewhere; the device has created new keys. To read earlier messages of forward-secret rooms, it may \
              need: unibusctl key backup restore",
         ));
-        self.client.core.events.emit(ClientEvent::KeysSetBack);
         Ok(())
     }
 

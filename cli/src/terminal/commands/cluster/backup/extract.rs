@@ -144,7 +144,10 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
         Ok::<_, Failure>(ExtractCounts { keys, schedules, consumers: held.len() as u64, ..counts })
     };
     let mut counts = Box::pin(fill).await.inspect_err(|_| {
-        out.hint(format!("{new} is incomplete; to continue, run the same command on this device within a day"));
+        out.warn(
+            WarningCode::LeftOut
+                .with(format!("{new} is incomplete; to continue, run the same command on this device within a day")),
+        );
     })?;
     counts.unreadable = unreadable.len() as u64;
     counts.message_ids = saved.message_ids;
@@ -152,7 +155,10 @@ pub async fn run(args: &BackupExtractArgs, global: &Global, out: Output) -> Resu
     counts.already_present = wanted - counts.keys - counts.schedules - counts.consumers;
 
     if policy.sign {
-        out.notify(format!("note: {room} was signed, but {new} is not, because a signature holds for one room only"));
+        out.warn(
+            WarningCode::LeftOut
+                .with(format!("{room} was signed, but {new} is not, because a signature holds for one room only")),
+        );
     }
     print_extract_result(args, counts, &if args.with_members { members } else { Members::default() }, &omissions, out)
 }

@@ -27,6 +27,7 @@ use unibus_proto::input::text::shell_word;
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, bytes, count};
 use crate::base::stop::interrupted;
+use crate::base::warning::WarningCode;
 use crate::session::Session;
 use crate::terminal::args::{BackupCommand, BackupRetentionArgs, Global};
 
@@ -194,6 +195,6 @@ fn report_verification(name: &str, files: usize, wrong: &[String], remedy: &str,
     if wrong.is_empty() {
         return Ok(Exit::Done.number());
     }
-    out.hint(remedy);
+    out.warn(WarningCode::BackupDamaged.with(format!("backup {name} is damaged; {remedy}")));
     Ok(Exit::Failed.number())
 }

@@ -46,7 +46,10 @@ pub async fn certify_uncertified_users(
         let warning = former_root_warning(client, &user).await;
         warning.iter().cloned().for_each(|warning| out.warn(warning));
         if warning.is_some() && !named.contains(&user) {
-            out.notify(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}"));
+            out.warn(
+                WarningCode::UserUncertified
+                    .with(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}")),
+            );
             users.uncertified.push(certificate.user);
             continue;
         }

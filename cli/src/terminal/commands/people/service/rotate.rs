@@ -361,7 +361,10 @@ impl Rotation<'_> {
 
         left.iter().for_each(|step| self.out.notify(format!("left: {step}")));
         if self.args.leaked {
-            self.out.notify(format!("note: a thief keeps what {name} could read, so change the secrets in its rooms"));
+            self.out.warn(
+                WarningCode::SecretsKnown
+                    .with(format!("a thief keeps what {name} could read, so change the secrets in its rooms")),
+            );
         }
         let earlier = match was_dead {
             true => "the secret that was saved here had stopped working before; a later one works until --finish",
