@@ -17,6 +17,7 @@ use unibus_trust::{Certified, passes_through};
 use super::ending::{certificate_of, common_rights};
 use crate::Reason;
 use crate::rpc::certificates::{check_same_root, root_bytes};
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode, RoomCreation};
@@ -90,17 +91,17 @@ impl Client {
     }
 
     async fn fetch_uncertified(&self) -> Result<v1::ListUncertifiedResponse, Error> {
-        let mut all = v1::ListUncertifiedResponse::default();
-        loop {
-            let request = v1::ListUncertifiedRequest { page_token: all.next_page_token };
+        let pages = list_all(|page_token| async move {
+            let request = v1::ListUncertifiedRequest { page_token };
             let page = self.core.uncertified_page(&self.core.target(Target::Any), request).await?;
-            all.missing.extend(page.missing);
-            all.unended.extend(page.unended);
-            all.next_page_token = page.next_page_token;
-            if all.next_page_token.is_empty() {
-                return Ok(all);
-            }
+            Ok((vec![(page.missing, page.unended)], page.next_page_token))
+        });
+        let mut all = v1::ListUncertifiedResponse::default();
+        for (missing, unended) in pages.await? {
+            all.missing.extend(missing);
+            all.unended.extend(unended);
         }
+        Ok(all)
     }
 
     /// Signs and stores a certificate of a user's key and rights, and undoes an earlier end of that user's access. Never

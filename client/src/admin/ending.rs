@@ -17,6 +17,7 @@ use unibus_trust::{Certified, is_void, passes_through, signer_ids, verify_invita
 
 use super::certify::{Purpose, unsigned_certificate};
 use crate::rpc::certificates::{first_certificate, root_bytes};
+use crate::rpc::paging::list_all;
 use crate::rpc::signing::node_lie_error;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
@@ -263,18 +264,18 @@ impl Client {
     }
 
     pub(crate) async fn list_key_uses(&self, ids: &[KeyId], of_rooms: bool) -> Result<v1::ListKeyUsesResponse, Error> {
-        let key_ids = ids.iter().map(|id| id.to_bytes()).collect();
-        let mut request = v1::ListKeyUsesRequest { key_ids, page_token: String::new(), of_rooms };
+        let pages = list_all(|page_token| async move {
+            let key_ids = ids.iter().map(|id| id.to_bytes()).collect();
+            let request = v1::ListKeyUsesRequest { key_ids, page_token, of_rooms };
+            let page = self.core.key_uses_page(&self.core.target(Target::Any), request).await?;
+            Ok((vec![(page.certified, page.subjects)], page.next_page_token))
+        });
         let mut all = v1::ListKeyUsesResponse::default();
-        loop {
-            let page = self.core.key_uses_page(&self.core.target(Target::Any), request.clone()).await?;
-            all.certified.extend(page.certified);
-            all.subjects.extend(page.subjects);
-            if page.next_page_token <= request.page_token {
-                return Ok(all);
-            }
-            request.page_token = page.next_page_token;
+        for (certified, subjects) in pages.await? {
+            all.certified.extend(certified);
+            all.subjects.extend(subjects);
         }
+        Ok(all)
     }
 
     /// Certifies the users and rooms of a plan, and then signs its ends. A new plan continues an interrupted one.

@@ -7,6 +7,7 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::grant_service_client::GrantServiceClient;
 use unibus_proto::v1::{self, Grant, Right};
 
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error};
@@ -55,17 +56,13 @@ impl Client {
 
     /// Returns the grants of one principal (a user or a cluster role), or of all principals if `principal` is `None`.
     pub async fn list_grants(&self, principal: Option<&Principal>) -> Result<Vec<v1::PrincipalGrants>, Error> {
-        let principal = principal.map(Principal::to_string).unwrap_or_default();
-        let (mut found, mut page_token) = (Vec::new(), String::new());
-        loop {
+        let principal = &principal.map(Principal::to_string).unwrap_or_default();
+        list_all(|page_token| async move {
             let request = v1::ListGrantsRequest { principal: principal.clone(), page_size: PAGE_MAX, page_token };
             let page = self.core.grants_page(&self.core.target(Target::Any), request).await?;
-            found.extend(page.principals);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(found);
-            }
-        }
+            Ok((page.principals, page.next_page_token))
+        })
+        .await
     }
 
     /// Checks whether `user` has a right on a subject, and returns the rule that decides it. `None` stands for the

@@ -7,6 +7,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
 use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, RosterEvent, RosterOp, Signed};
 
+use crate::rpc::paging::list_all;
 use crate::rpc::rooms::ROSTER_CONFLICTS_MAX;
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
@@ -45,17 +46,12 @@ impl Client {
     /// Returns all invitations as the nodes report them, ordered by the invited user's handle. Needs the cluster's
     /// admin role.
     pub async fn list_invitations(&self) -> Result<Vec<v1::StoredInvitation>, Error> {
-        let mut invitations = Vec::new();
-        let mut page_token = String::new();
-        loop {
+        list_all(|page_token| async move {
             let request = v1::ListInvitationsRequest { page_token };
             let page = self.core.invitations_page(&self.core.target(Target::Any), request).await?;
-            invitations.extend(page.invitations);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(invitations);
-            }
-        }
+            Ok((page.invitations, page.next_page_token))
+        })
+        .await
     }
 
     /// Accepts an invitation, which registers this client's identity as the invited user. It must be the identity's

@@ -5,6 +5,7 @@ use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::policy_service_client::PolicyServiceClient;
 use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};
 
+use crate::rpc::paging::list_all;
 use crate::transport::core::{CallFuture, Rpc, unary};
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
@@ -38,17 +39,12 @@ impl Client {
     /// cluster's admin role.
     #[doc(hidden)]
     pub async fn plaintext_rooms(&self) -> Result<Vec<v1::PlaintextRoom>, Error> {
-        let mut rooms = Vec::new();
-        let mut page_token = String::new();
-        loop {
+        list_all(|page_token| async move {
             let request = v1::ListPlaintextRoomsRequest { page_token };
             let page = self.core.plaintext_page(&self.core.target(Target::Any), request).await?;
-            rooms.extend(page.rooms);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(rooms);
-            }
-        }
+            Ok((page.rooms, page.next_page_token))
+        })
+        .await
     }
 
     /// Returns whether the node at `address` refuses all three of: a call without a token, a sign-in with an unknown

@@ -14,6 +14,7 @@ use unibus_trust::{Certified, verify_key_change};
 
 use super::certify::unsigned_certificate;
 use super::ending::{certificate_of, common_rights};
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, ErrorCode};
@@ -64,13 +65,7 @@ impl Client {
 
     /// Returns all users, ordered by handle.
     pub async fn list_users(&self) -> Result<Vec<v1::User>, Error> {
-        let (mut users, mut token) = self.list_users_page(PAGE_MAX, "").await?;
-        while !token.is_empty() {
-            let (page, next) = self.list_users_page(PAGE_MAX, &token).await?;
-            users.extend(page);
-            token = next;
-        }
-        Ok(users)
+        list_all(|token| async move { self.list_users_page(PAGE_MAX, &token).await }).await
     }
 
     /// Returns one page of users, ordered by handle, and the token of the next page. Pass an empty token for the first

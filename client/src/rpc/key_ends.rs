@@ -6,6 +6,7 @@ use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
 use unibus_trust::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
 
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error};
@@ -40,18 +41,14 @@ impl Client {
     /// Fetches and verifies the ends that this client lacks.
     pub(crate) async fn fetch_key_ends(&self) -> Result<(), Error> {
         let Some(root) = self.root() else { return Ok(()) };
-        let before = self.known_ends();
-        let mut request = v1::ListKeyEndsRequest { known: before.marks().collect(), page_token: String::new() };
-        let mut proofs = Vec::new();
-        loop {
-            let page = self.core.key_ends_page(&self.core.target(Target::Any), request.clone()).await?;
-            proofs.extend(page.ends);
-            if page.next_page_token <= request.page_token {
-                break;
-            }
-            request.page_token = page.next_page_token;
-        }
-        let learnt = learn_key_ends(self.cluster_id(), &root.0, &before, &proofs);
+        let before = &self.known_ends();
+        let proofs = list_all(|page_token| async move {
+            let request = v1::ListKeyEndsRequest { known: before.marks().collect(), page_token };
+            let page = self.core.key_ends_page(&self.core.target(Target::Any), request).await?;
+            Ok((page.ends, page.next_page_token))
+        })
+        .await?;
+        let learnt = learn_key_ends(self.cluster_id(), &root.0, before, &proofs);
         self.core.ends.lock().merge(&learnt);
         Ok(())
     }

@@ -6,6 +6,7 @@ pub(crate) mod devices;
 mod key_ends;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
+pub(crate) mod paging;
 pub(crate) mod positions;
 pub(crate) mod restore;
 pub(crate) mod rooms;

@@ -11,6 +11,7 @@ use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_ref};
 
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
@@ -255,28 +256,19 @@ impl Client {
 
     /// Returns all rooms that match `filter` and that the caller may read, ordered by subject.
     pub async fn list_rooms(&self, filter: Option<&SubjectFilter>) -> Result<Vec<v1::Room>, Error> {
-        let (mut rooms, mut token) = self.list_rooms_page(filter, PAGE_MAX, "").await?;
-        while !token.is_empty() {
-            let (page, next) = self.list_rooms_page(filter, PAGE_MAX, &token).await?;
-            rooms.extend(page);
-            token = next;
-        }
-        Ok(rooms)
+        list_all(|token| async move { self.list_rooms_page(filter, PAGE_MAX, &token).await }).await
     }
 
     /// Returns all members of a room, ordered by handle.
     #[doc(hidden)]
     pub async fn members(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::RoomMember>, Error> {
-        let (room, mut members, mut page_token) = (room.into().wire(), Vec::new(), String::new());
-        loop {
+        let room = &room.into().wire();
+        list_all(|page_token| async move {
             let request = v1::ListMembersRequest { room: Some(room.clone()), page_size: PAGE_MAX, page_token };
             let page = self.core.members_page(&self.core.target(Target::Any), request).await?;
-            members.extend(page.members);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(members);
-            }
-        }
+            Ok((page.members, page.next_page_token))
+        })
+        .await
     }
 
     /// Returns up to 1,000 signed events of a room's roster, starting at `from_height`. The creation has height 0.

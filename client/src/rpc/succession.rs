@@ -10,6 +10,7 @@ use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
 use unibus_proto::v1::{self, RoomRole, RosterEvent, RosterOp};
 
 use super::signing::RosterChain;
+use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::{Client, Error, RoomKey};
@@ -120,16 +121,12 @@ impl Client {
     /// cluster admin sees all such rooms, and other callers see those that they may read.
     #[doc(hidden)]
     pub async fn dependencies(&self, user: &Handle) -> Result<Vec<v1::Dependency>, Error> {
-        let mut request = v1::ListDependenciesRequest { user: user.to_string(), page_token: String::new() };
-        let mut rooms = Vec::new();
-        loop {
-            let page = self.core.dependencies_page(&self.core.target(Target::Any), request.clone()).await?;
-            rooms.extend(page.rooms);
-            if page.next_page_token.is_empty() {
-                return Ok(rooms);
-            }
-            request.page_token = page.next_page_token;
-        }
+        list_all(|page_token| async move {
+            let request = v1::ListDependenciesRequest { user: user.to_string(), page_token };
+            let page = self.core.dependencies_page(&self.core.target(Target::Any), request).await?;
+            Ok((page.rooms, page.next_page_token))
+        })
+        .await
     }
 
     /// Transfers the consumer `name` from the user `from` to the user `to`, with its position, waiting jobs and dead

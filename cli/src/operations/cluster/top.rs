@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use unibus_client::Client;
+use unibus_client::internal::list_up_to;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{ConnectedUser, Consumer, GetStatusResponse, NodeStatus, Room};
 
@@ -86,16 +86,9 @@ impl Sample {
 }
 
 async fn fetch_rooms(client: &Client, filter: Option<&SubjectFilter>) -> Result<(Vec<Room>, bool)> {
-    let mut rooms = Vec::new();
-    let mut token = String::new();
-    loop {
-        let (page, next) = client.list_rooms_page(filter, PAGE_MAX, &token).await.during("top, list rooms")?;
-        rooms.extend(page);
-        token = next;
-        if token.is_empty() || rooms.len() >= ROOMS_MAX {
-            return Ok((rooms, !token.is_empty()));
-        }
-    }
+    let fetch = |token: String, size| async move { client.list_rooms_page(filter, size, &token).await };
+    let (rooms, next) = list_up_to(ROOMS_MAX, String::new(), fetch).await.during("top, list rooms")?;
+    Ok((rooms, !next.is_empty()))
 }
 
 /// Asks every reachable node for its connected users, and returns them by node name. Returns `None` if the lists are

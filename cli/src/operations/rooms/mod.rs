@@ -7,9 +7,11 @@ pub mod own_rooms;
 pub mod settings;
 pub mod usage;
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use unibus_client::Client;
+use unibus_client::internal::list_up_to;
 use unibus_proto::id::RoomId;
-use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole, RosterEvent, RosterOp};
 
@@ -34,27 +36,22 @@ pub struct RoomPage {
 pub async fn page(
     client: &Client,
     filter: Option<&SubjectFilter>,
-    mut token: String,
+    token: String,
     limit: u32,
     all: bool,
 ) -> Result<RoomPage> {
     let with_own = all || filter.is_some_and(names_scratch_rooms);
-    let mut rooms = Vec::new();
-    let mut left_out = 0;
-    loop {
-        let wanted = limit.saturating_sub(rooms.len() as u32).clamp(1, PAGE_MAX);
-        let (mut page, next) = client.list_rooms_page(filter, wanted, &token).await.during("list rooms")?;
+    let left_out = &AtomicUsize::new(0);
+    let fetch = |token: String, size| async move {
+        let (mut page, next) = client.list_rooms_page(filter, size, &token).await?;
         let found = page.len();
         page.retain(|room| with_own || !is_scratch_room(&room.subject));
-        left_out += found - page.len();
-        rooms.extend(page);
-        token = next;
-        if token.is_empty() || rooms.len() >= limit as usize {
-            break;
-        }
-    }
+        left_out.fetch_add(found - page.len(), Ordering::Relaxed);
+        Ok((page, next))
+    };
+    let (mut rooms, token) = list_up_to(limit as usize, token, fetch).await.during("list rooms")?;
     rooms.truncate(limit as usize);
-    Ok(RoomPage { rooms, token, left_out })
+    Ok(RoomPage { rooms, token, left_out: left_out.load(Ordering::Relaxed) })
 }
 
 /// Returns whether a filter explicitly selects the temporary rooms that `unibusctl check` or `bench` creates.

@@ -1,33 +1,23 @@
 //! Lists the rooms of all users, which only cluster admins can see.
 
+use unibus_client::internal::list_up_to;
 use unibus_client::{Client, Error};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomUsage};
 
 /// Lists up to `limit` rooms of all users, and says whether more may follow. Returns `None` if the caller is not a
-/// cluster admin, or the node's version is too old.
+/// cluster admin.
 pub async fn list(
     client: &Client,
     filter: Option<&SubjectFilter>,
     limit: usize,
 ) -> Result<Option<(Vec<RoomUsage>, bool)>, Error> {
-    let mut rooms = Vec::new();
-    let mut token = String::new();
-    while rooms.len() < limit {
-        let wanted = (limit - rooms.len()).min(PAGE_MAX as usize) as u32;
-        let (page, next) = match client.room_usage_page(filter, wanted, &token).await {
-            Err(error) if error.code == ErrorCode::Forbidden => return Ok(None),
-            page => page?,
-        };
-        rooms.extend(page);
-        if next.is_empty() {
-            return Ok(Some((rooms, false)));
-        }
-        token = next;
+    let fetch = |token: String, size| async move { client.room_usage_page(filter, size, &token).await };
+    match list_up_to(limit, String::new(), fetch).await {
+        Err(error) if error.code == ErrorCode::Forbidden => Ok(None),
+        listed => listed.map(|(rooms, next)| Some((rooms, !next.is_empty()))),
     }
-    Ok(Some((rooms, true)))
 }
 
 /// Looks up a room. If the caller can see it only as a cluster admin, the handles of the room's admins are returned
