@@ -41,6 +41,11 @@ pub fn last_code(error: &Error) -> ErrorCode {
     error.last_code()
 }
 
+/// Returns the [remedy](Error::remedy) of `error` in the words for a user of `unibusctl`.
+pub fn command_remedy(error: &Error) -> Option<&'static str> {
+    error.command_remedy()
+}
+
 /// Calls `listener` for each later warning of `client` that no result or event carries. It must not call the client.
 pub fn on_warning(client: &Client, listener: impl Fn(Warning) + Send + 'static) {
     client.core.shared::<Warnings>().listen(listener);

@@ -3,6 +3,7 @@
 use std::io;
 
 use serde_json::{Value, json};
+use unibus_client::internal::command_remedy;
 use unibus_client::{Error, Reason};
 use unibus_proto::code::{ErrorCode, Outcome, Retry};
 use unibus_proto::reason::Reasons;
@@ -152,17 +153,8 @@ impl Failure {
     /// Like [`of_code`](Self::of_code), but keeps the causes of an error of the SDK.
     pub fn of_error(mut error: Error) -> Self {
         let code = error.code;
+        let remedy = command_remedy(&error);
         error.outcome = code.outcome();
-        // The CLI's own remedies name commands. The SDK's remedy is used where it depends on more than the code.
-        let remedy = match error.refusal() {
-            Some(_) => error.remedy(),
-            None if error.has(Reason::TooManyConnections) => error.remedy(),
-            None if error.has(Reason::RoomFull) => Some(
-                "`unibusctl room info ROOM` shows the size and the quota; an admin of the cluster can raise it with: \
-                 unibusctl policy quota ROOM --room-bytes SIZE",
-            ),
-            None => default_remedy(code),
-        };
         Self {
             exit: Exit::of(code),
             code: code.as_str().into(),
@@ -220,7 +212,8 @@ impl Failure {
 
     /// Marks the outcome as unknown, and advises the user to check for the effect before running the command again.
     pub fn in_doubt(self) -> Self {
-        Self { happened: Happened::Unknown, remedy: Some(UNKNOWN_OUTCOME_REMEDY.into()), ..self }
+        let Self { happened, remedy, .. } = Self::of_code(ErrorCode::OutcomeUnknown, "");
+        Self { happened, remedy, ..self }
     }
 
     /// Marks the command as partly done, and sets the exit code for that case.
@@ -268,60 +261,6 @@ impl From<io::Error> for Failure {
         }
         Self::local(format!("standard output or input: {error}"))
     }
-}
-
-/// The advice that is shown to the user when a change may or may not have taken effect.
-const UNKNOWN_OUTCOME_REMEDY: &str = "check whether the change took effect before you run the command again; \
-                                      `unibusctl status` shows what the cluster is waiting for";
-
-/// Returns the general remedy for an error code, if there is one. Callers that know the cause replace it.
-fn default_remedy(code: ErrorCode) -> Option<&'static str> {
-    Some(match code {
-        ErrorCode::Unauthenticated => {
-            "`unibusctl profile show` shows which identity you sign in with; an admin can check with `unibusctl user \
-             list` whether that user is active"
-        }
-        ErrorCode::Forbidden => {
-            "`unibusctl profile show` shows which user you sign in as; ask an admin of the room (`room member role`) \
-             or of the cluster (`user role`, `user reinstate`) for the permission"
-        }
-        ErrorCode::RoomNotFound => {
-            "unibusctl room list shows the rooms that you may read; an admin of the room can add you with: unibusctl \
-             room member add ROOM USER"
-        }
-        ErrorCode::UserNotFound => "unibusctl user list",
-        ErrorCode::ConsumerNotFound => "unibusctl consumer list SUBJECT",
-        ErrorCode::DeviceNotFound => {
-            "to list the devices, run `unibusctl device list` on another device of the same user"
-        }
-        ErrorCode::NoLeader | ErrorCode::NotLeader => {
-            "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same command again"
-        }
-        ErrorCode::Unreachable => {
-            "unibusctl profile show lists the addresses that were tried: are these nodes running? A profile may name several"
-        }
-        ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => {
-            "wait a moment, then run the same command again"
-        }
-        ErrorCode::DiskFull => "free space on the disk named above or enlarge it, then run the same command again",
-        ErrorCode::OutcomeUnknown | ErrorCode::Internal => UNKNOWN_OUTCOME_REMEDY,
-        ErrorCode::OutOfRange => "unibusctl room info ROOM shows the lowest and the highest sequence",
-        ErrorCode::SequenceMismatch => "another change was made at the same time; run the same command again",
-        ErrorCode::Corrupt => {
-            "if a node has damaged data, unibusctl status names it, and its log gives the file and the offset"
-        }
-        ErrorCode::Invalid
-        | ErrorCode::AlreadyExists
-        | ErrorCode::RoomClosed
-        | ErrorCode::VersionSkew
-        | ErrorCode::EpochStale
-        | ErrorCode::IdReused
-        | ErrorCode::UnknownProducer
-        | ErrorCode::OutOfOrder
-        | ErrorCode::NotEncrypted
-        | ErrorCode::ServiceFailed
-        | ErrorCode::QuotaExceeded => return None,
-    })
 }
 
 #[cfg(test)]

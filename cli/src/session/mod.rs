@@ -239,11 +239,11 @@ impl From<Error> for Failure {
             return failure;
         }
         if error.has(Reason::MessageLost) || error.has(Reason::WasEncrypted) {
-            let remedy = error.remedy().map(str::to_owned);
-            return Self { retry: "never", remedy, ..Self::of_error(error.clone()) };
+            return Self { retry: "never", ..Self::of_error(error) };
         }
+        // The message has its own remedy, which the one for credentials must not replace.
         if error.has(Reason::NotCertified) {
-            return Self { remedy: None, ..Self::of_error(error.clone()) };
+            return Self::of_error(error);
         }
         // The usual remedies speak of profiles.
         let from_environment = PROCESS_CREDENTIALS.get().filter(|loaded| loaded.chosen.is_none());
@@ -252,9 +252,9 @@ impl From<Error> for Failure {
         if let Some(remedy) = for_credentials {
             return failure.remedy(remedy);
         }
-        if error.code == ErrorCode::Corrupt && failure.reasons.has(Reason::NodeLies) {
-            // The usual remedy of this code is for damaged files.
-            return failure.remedy("ask an admin whether the cluster was restored; if it was not, distrust that node");
+        // Repeating a call cannot help against a lying node, whatever the outcome was.
+        if error.code == ErrorCode::Corrupt && error.has(Reason::NodeLies) {
+            return failure;
         }
         match (error.situation, error.outcome, failure.happened) {
             (Situation::WrongTime, ..) => failure.remedy(format!(
@@ -262,18 +262,12 @@ impl From<Error> for Failure {
                  correct, the nodes' certificates have expired, and an operator must renew them",
                 rfc3339(now_ms())
             )),
-            (Situation::OtherServer, ..) => failure.remedy(
-                "unibusctl profile show lists the addresses and the certificate authority (ca) in use; change them \
-                 with unibusctl profile add",
-            ),
+            (Situation::OtherServer, ..) => failure,
             // An earlier attempt may have taken effect.
             (_, Outcome::Unknown, Happened::No) => Self { exit: Exit::Unknown, retry: "same_id", ..failure }.in_doubt(),
             // The code suggests an unknown outcome, but the SDK knows that no attempt of this call was sent.
             (_, Outcome::None, Happened::Unknown) => {
-                Self { exit: Exit::Unavailable, retry: "safe", happened: Happened::No, ..failure }.remedy(
-                    "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same \
-                     command again",
-                )
+                Self { exit: Exit::Unavailable, retry: "safe", happened: Happened::No, ..failure }
             }
             _ => failure,
         }

@@ -1,4 +1,5 @@
-//! Tells the caller of a failed call whether to retry, whether the call took effect, and how to repair the cause.
+//! Tells the caller of a failed call whether to retry, whether the call took effect, and how to repair the cause. The
+//! SDKs and `unibusctl` take their remedies from here.
 
 use unibus_proto::code::{Outcome, Retry};
 
@@ -30,46 +31,91 @@ impl Error {
 
     /// Returns advice for a person, or `None` if the message says all that is known.
     pub fn remedy(&self) -> Option<&'static str> {
+        self.find_remedy().map(|remedy| remedy.of_call)
+    }
+
+    /// Returns the same advice as [`remedy`](Self::remedy), with the commands of `unibusctl` that carry it out.
+    pub(crate) fn command_remedy(&self) -> Option<&'static str> {
+        self.find_remedy().map(|remedy| remedy.of_command)
+    }
+
+    fn find_remedy(&self) -> Option<Remedy> {
+        // The message names the missing certificate, and who can sign it.
         if self.has(Reason::NotCertified) {
             return None;
         }
         if let Some(refusal) = self.refusal() {
-            return Some(remedy_of_refusal(refusal));
+            return Some(for_both(remedy_of_refusal(refusal)));
         }
-        match (self.situation, self.retry()) {
-            _ if self.has(Reason::WorkerGoesOn) => None,
+        Some(match (self.situation, self.retry()) {
+            _ if self.has(Reason::WorkerGoesOn) => return None,
             _ if self.has(Reason::WasEncrypted) => {
-                Some("first ask an admin of the earlier room whether the new one is genuine")
+                for_both("first ask an admin of the earlier room whether the new one is genuine")
             }
-            _ if self.has(Reason::SourceConsumed) => Some("open the source again, and pass the new one"),
-            _ if self.has(Reason::MessageLost) => Some("drop the answer, or publish it as a message that is no reply"),
-            (Situation::WrongTime, _) => Some(
+            _ if self.has(Reason::SourceConsumed) => for_each(
+                "open the source again, and pass the new one",
+                "run the command again, and give it its input from the start",
+            ),
+            _ if self.has(Reason::MessageLost) => {
+                for_both("drop the answer, or publish it as a message that is no reply")
+            }
+            (Situation::WrongTime, _) => for_both(
                 "set the clock of this machine; if the clock is correct, the nodes' certificates have expired, and an \
                  operator must renew them",
             ),
-            _ if self.has(Reason::UnknownAuthority) => Some(
+            _ if self.has(Reason::UnknownAuthority) => for_each(
                 "if the cluster's certificate authority was replaced, update a bundle with `unibusctl service refresh \
                  FILE` or name the new client-ca.crt in UNIBUS_CA_FILE, and restart the program",
+                CHECK_PROFILE,
             ),
-            (Situation::OtherServer, _) => Some("check the addresses of the nodes and the certificate authority"),
-            (Situation::KeyStore, _) => Some(match self.last_code() {
+            (Situation::OtherServer, _) => {
+                for_each("check the addresses of the nodes and the certificate authority", CHECK_PROFILE)
+            }
+            (Situation::KeyStore, _) => for_both(match self.last_code() {
                 ErrorCode::Overloaded => "the key store is intact; resume or end the program that holds it, then retry",
                 ErrorCode::VersionSkew => "the key store is intact; use the newest version that has run on this device",
                 _ => "check that the directory of the key store is writable and that its disk has free space",
             }),
-            (Situation::Plain, Retry::SameId) => Some("check whether the call took effect before you repeat it"),
+            (Situation::Plain, Retry::SameId) => for_each(
+                "check whether the call took effect before you repeat it",
+                "check whether the change took effect before you run the command again; `unibusctl status` shows what \
+                 the cluster is waiting for",
+            ),
             // The usual remedy of this code is for damaged files.
             _ if self.code == ErrorCode::Corrupt && self.has(Reason::NodeLies) => {
-                Some("ask an admin whether the cluster was restored; if it was not, distrust that node")
+                for_both("ask an admin whether the cluster was restored; if it was not, distrust that node")
             }
-            _ if self.has(Reason::TooManyConnections) => {
-                Some("raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user")
-            }
-            _ if self.has(Reason::RoomFull) => Some("retry once the room has space, or after its quota was raised"),
-            _ => remedy_of_code(self.code),
-        }
+            _ if self.has(Reason::TooManyConnections) => for_both(
+                "raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user",
+            ),
+            _ if self.has(Reason::RoomFull) => for_each(
+                "retry once the room has space, or after its quota was raised",
+                "`unibusctl room info ROOM` shows the size and the quota; an admin of the cluster can raise it with: \
+                 unibusctl policy quota ROOM --room-bytes SIZE",
+            ),
+            _ => return remedy_of_code(self.code),
+        })
     }
 }
+
+/// One piece of advice, in the words for each of its two readers.
+struct Remedy {
+    /// The words for the user of a program that has called an SDK.
+    of_call: &'static str,
+    /// The words for the user of `unibusctl`.
+    of_command: &'static str,
+}
+
+fn for_each(of_call: &'static str, of_command: &'static str) -> Remedy {
+    Remedy { of_call, of_command }
+}
+
+fn for_both(advice: &'static str) -> Remedy {
+    for_each(advice, advice)
+}
+
+const CHECK_PROFILE: &str = "unibusctl profile show lists the addresses and the certificate authority (ca) in use; \
+                             change them with unibusctl profile add";
 
 fn remedy_of_refusal(refusal: Refusal) -> &'static str {
     match refusal {
@@ -92,23 +138,60 @@ fn remedy_of_refusal(refusal: Refusal) -> &'static str {
     }
 }
 
-fn remedy_of_code(code: ErrorCode) -> Option<&'static str> {
+fn remedy_of_code(code: ErrorCode) -> Option<Remedy> {
     Some(match code {
-        ErrorCode::Unauthenticated => "check which identity signs in, and ask an admin whether that user is active",
-        ErrorCode::Forbidden => "ask an admin of the room or of the cluster for the permission",
-        ErrorCode::RoomNotFound => "check the subject, or ask an admin of the room to add this user",
-        ErrorCode::UserNotFound => "check the handle, or ask an admin to add the user",
-        ErrorCode::ConsumerNotFound => "check the name, or create the consumer",
-        ErrorCode::DeviceNotFound => "list the user's devices on another device of the same user",
-        ErrorCode::NoLeader | ErrorCode::NotLeader | ErrorCode::OutcomeUnknown | ErrorCode::Internal => {
-            "retry once a majority of the nodes is running and connected"
+        ErrorCode::Unauthenticated => for_each(
+            "check which identity signs in, and ask an admin whether that user is active",
+            "`unibusctl profile show` shows which identity you sign in with; an admin can check with `unibusctl user \
+             list` whether that user is active",
+        ),
+        ErrorCode::Forbidden => for_each(
+            "ask an admin of the room or of the cluster for the permission",
+            "`unibusctl profile show` shows which user you sign in as; ask an admin of the room (`room member role`) \
+             or of the cluster (`user role`, `user reinstate`) for the permission",
+        ),
+        ErrorCode::RoomNotFound => for_each(
+            "check the subject, or ask an admin of the room to add this user",
+            "unibusctl room list shows the rooms that you may read; an admin of the room can add you with: unibusctl \
+             room member add ROOM USER",
+        ),
+        ErrorCode::UserNotFound => for_each("check the handle, or ask an admin to add the user", "unibusctl user list"),
+        ErrorCode::ConsumerNotFound => {
+            for_each("check the name, or create the consumer", "unibusctl consumer list SUBJECT")
         }
-        ErrorCode::Unreachable => "check that the nodes are running, and that their addresses are correct",
-        ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => "wait a moment, then retry",
-        ErrorCode::DiskFull => "free space on the node's disk or enlarge it, then retry",
-        ErrorCode::OutOfRange => "start at a sequence between the room's floor and head",
-        ErrorCode::SequenceMismatch => "another change was made at the same time; retry",
-        ErrorCode::Corrupt => "ask an operator to check the nodes; a node's log names a damaged file and its offset",
+        ErrorCode::DeviceNotFound => for_each(
+            "list the user's devices on another device of the same user",
+            "to list the devices, run `unibusctl device list` on another device of the same user",
+        ),
+        // The last two codes get here only if no attempt of the call was sent.
+        ErrorCode::NoLeader | ErrorCode::NotLeader | ErrorCode::OutcomeUnknown | ErrorCode::Internal => for_each(
+            "retry once a majority of the nodes is running and connected",
+            "unibusctl status shows what the cluster is waiting for; once that is resolved, run the same command again",
+        ),
+        ErrorCode::Unreachable => for_each(
+            "check that the nodes are running, and that their addresses are correct",
+            "unibusctl profile show lists the addresses that were tried: are these nodes running? A profile may name \
+             several",
+        ),
+        ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => {
+            for_each("wait a moment, then retry", "wait a moment, then run the same command again")
+        }
+        ErrorCode::DiskFull => for_each(
+            "free space on the node's disk or enlarge it, then retry",
+            "free space on the disk named above or enlarge it, then run the same command again",
+        ),
+        ErrorCode::OutOfRange => for_each(
+            "start at a sequence between the room's floor and head",
+            "unibusctl room info ROOM shows the lowest and the highest sequence",
+        ),
+        ErrorCode::SequenceMismatch => for_each(
+            "another change was made at the same time; retry",
+            "another change was made at the same time; run the same command again",
+        ),
+        ErrorCode::Corrupt => for_each(
+            "ask an operator to check the nodes; a node's log names a damaged file and its offset",
+            "if a node has damaged data, unibusctl status names it, and its log gives the file and the offset",
+        ),
         ErrorCode::Invalid
         | ErrorCode::AlreadyExists
         | ErrorCode::RoomClosed
