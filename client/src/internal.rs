@@ -21,6 +21,7 @@ pub use crate::publish::outbox::Answer;
 use crate::publish::outbox::{Draft, Target};
 pub use crate::publish::verdict::RepeatKey;
 use crate::publish::verdict::VerdictWarnings;
+pub use crate::rooms::aftermath::Aftermath;
 pub use crate::rpc::paging::list_up_to;
 pub use crate::transport::saved::{SavedAnswers, SavedCluster};
 use crate::transport::warnings::Warnings;

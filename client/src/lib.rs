@@ -135,6 +135,7 @@ pub use read::subscription::{Start, SubscribeOptions, Subscription};
 pub use request::protocol::{Reply, ServiceError};
 pub use request::serve::{Request, Service};
 pub use rooms::AddedMember;
+pub use rooms::aftermath::EndReport;
 pub use rooms::key_uses::{KeyUse, KeyUses, Use};
 pub use rpc::certificates::RoomCreation;
 pub use rpc::client::Client;

@@ -45,7 +45,6 @@ pub enum Ending {
 /// The ends that a user's keys still need, and the certificates that would be lost with them.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct EndPlan {
     /// The unsigned ends. There is nothing to do if it is empty.
     pub ends: Vec<KeyEnd>,
@@ -58,6 +57,13 @@ pub struct EndPlan {
 impl EndPlan {
     fn key_ids(&self) -> Vec<KeyId> {
         self.ends.iter().map(|end| KeyId::of(&end.key_id)).collect()
+    }
+
+    /// Returns whether somebody must vouch for what the plan certifies again. The rooms of a user who only loses a right
+    /// need no review. Users do, because one of them may be a thief's.
+    pub(crate) fn needs_review(&self) -> bool {
+        let loses_only_rights = |end: &KeyEnd| end.extent() == KeyEndExtent::Certificates && end.kept.is_some();
+        !self.certificates.is_empty() || (!self.rooms.is_empty() && !self.ends.iter().all(loses_only_rights))
     }
 }
 

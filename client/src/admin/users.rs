@@ -95,6 +95,8 @@ impl Client {
 
     /// Ends a user's access, including open streams. The response lists the nodes, shards and rooms that have not
     /// applied the change yet.
+    ///
+    /// Only the nodes enforce this. [`Unibus::revoke_user`](crate::Unibus::revoke_user) also signs the key's end.
     pub async fn revoke_user(&self, handle: &Handle) -> Result<v1::RevokeUserResponse, Error> {
         let request = v1::RevokeUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
         self.core.user_revoke(&self.core.target(Target::Any), request).await
@@ -132,6 +134,8 @@ impl Client {
     /// Replaces a user's lost or stolen key with the key in `card`, the public card of the user's new identity. All
     /// devices of the old key lose access, including open streams. The response lists the nodes, shards and rooms that
     /// have not applied the change yet.
+    ///
+    /// Only the nodes refuse the old key. [`Unibus::rekey_user`](crate::Unibus::rekey_user) also signs its end.
     ///
     /// The error is `ALREADY_EXISTS` if the user already has this key, unless an interrupted call has left the key
     /// without a certificate.

@@ -19,7 +19,6 @@ use crate::{EndPlan, Ending, Error, ErrorCode, Handover};
 
 /// Something that a key holds or has signed.
 #[derive(Clone, Debug, PartialEq)]
-#[doc(hidden)]
 pub enum Use {
     /// The key is a member of the room.
     Membership(RoomRole),
@@ -38,7 +37,6 @@ pub enum Use {
 /// One use of a user's key or device.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct KeyUse {
     /// The room; `None` for a use in the cluster.
     pub subject: Option<Subject>,
@@ -53,7 +51,6 @@ pub struct KeyUse {
 /// The uses of a user's keys, as far as the caller may see them.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
-#[doc(hidden)]
 pub struct KeyUses {
     /// The uses in the cluster, and then those in each room.
     pub uses: Vec<KeyUse>,

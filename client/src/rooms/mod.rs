@@ -1,6 +1,7 @@
 //! Finding, creating and removing rooms, and changing their members. `succession.rs` hands a user's rooms over to a
-//! successor.
+//! successor, and `aftermath.rs` has the steps that end a user's key.
 
+pub(crate) mod aftermath;
 pub(crate) mod key_uses;
 pub(crate) mod succession;
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use unibus_client::EndReport;
 use unibus_client::e2e::InvitationTerms;
+use unibus_client::internal::Aftermath;
 use unibus_client::{Ending, Error};
 use unibus_proto::files::{Identity, InvitationToken};
 use unibus_proto::id::{Handle, NodeId, RequestId};
@@ -124,12 +126,19 @@ impl World {
         Ok(true)
     }
 
-    /// Has the admin sign the ends of what a user has lost, as every command that ends a key does.
+    /// Has the admin run the steps that follow the end of a key, as every command that ends one does.
     pub async fn end_keys(&self, user: User, ending: Ending) -> Checked {
         let admin = self.bus(User::Ada);
         self.ask(User::Ada, Wish::EndKeys(user.name()));
-        let end = async || admin.end_keys(&admin.plan_key_ends(&user.handle(), &ending).await?).await;
-        Ok(self.site.insist(end).await?)
+        let handle = user.handle();
+        let aftermath = Aftermath { caller: &admin, others: &[], user: &handle, ending: &ending, vouch: &|_| true };
+        let end = async || {
+            let mut report = EndReport::default();
+            aftermath.run(&mut report).await.map(|()| report)
+        };
+        let report = self.site.insist(end).await?;
+        ensure!(Progress, report.left.is_empty(), "{report:?}");
+        Ok(())
     }
 
     /// Waits for the places at which a change of access does not hold yet.

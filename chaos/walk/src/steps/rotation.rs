@@ -82,11 +82,7 @@ impl World {
             self.ask(user, Wish::EndDevices);
             let ended = self.site.insist(async || keeper.revoke().await).await?;
             self.await_missing(&ended.missing).await?;
-            let ending = Ending::Devices(ended.devices);
-            self.end_keys(user, ending.clone()).await?;
-            let admin = self.bus(User::Ada);
-            let done = self.site.insist(async || admin.end_devices_in_rooms(&user.handle(), &ending).await).await?;
-            ensure!(Progress, done.left.is_empty(), "{done:?}");
+            self.end_keys(user, Ending::Devices(ended.devices)).await?;
             for place in self.model.places() {
                 self.audit(place).await?;
             }

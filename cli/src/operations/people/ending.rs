@@ -1,14 +1,16 @@
-//! The steps that follow the end of a key, a device or a right, whichever command has caused it. They repair what the
-//! caller may, and name the rest. The command itself has succeeded by then, so a failed step makes it partly done.
+//! Runs the SDK's steps that follow the end of a key, a device or a right, asks their question, and reports their results.
+//! The command itself has succeeded by then, so a failed step makes it partly done.
 
-use unibus_client::{EndPlan, Ending, KeyUse, Unibus, Use};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use unibus_client::{EndPlan, EndReport, Ending, Unibus, internal};
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{DeviceBundle, KeyEnd, KeyEndExtent, User, UserStatus};
+use unibus_proto::v1::{DeviceBundle, User, UserStatus};
 
 use super::key_uses::{describe_certificate, describe_use};
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::Result;
 use crate::base::output::{count, hex};
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
@@ -60,28 +62,49 @@ impl<'a> Aftermath<'a> {
     /// Runs all steps: records revoked devices in rosters, names what the ended keys hold or have signed, and signs
     /// their ends.
     pub async fn run(&self) {
-        let all = async {
-            Box::pin(self.end_devices_in_rooms()).await?;
-            Box::pin(self.name_uses()).await?;
-            Box::pin(self.sign_ends()).await
-        };
-        self.warn_unless_done(all.await);
+        Box::pin(self.run_steps(false)).await;
     }
 
     /// Only signs the ends that are due.
     pub async fn sign(&self) {
-        self.warn_unless_done(Box::pin(self.sign_ends()).await);
+        Box::pin(self.run_steps(true)).await;
+    }
+
+    async fn run_steps(&self, only_signs: bool) {
+        let user = self.user;
+        let has_asked = AtomicBool::new(false);
+        // The findings come first, because they help to answer the question.
+        let vouch = |report: &EndReport| {
+            has_asked.store(true, Ordering::Relaxed);
+            self.show_findings(report);
+            self.confirm(&report.plan)
+        };
+        let (caller, others) = (&self.buses[0], &self.buses[1..]);
+        let steps = internal::Aftermath { caller, others, user, ending: &self.ending, vouch: &vouch };
+        let mut report = EndReport::default();
+        let result = if only_signs { steps.sign_ends(&mut report).await } else { steps.run(&mut report).await };
+
+        if !has_asked.load(Ordering::Relaxed) {
+            self.show_findings(&report);
+        }
+        match result {
+            Err(error) => self.warn_of_undone(&error.message),
+            Ok(()) if report.plan.ends.is_empty() => {}
+            Ok(()) => self.cx.hint(format!(
+                "signed the end of the key, device or right that {user} has lost; `unibusctl service refresh` tells \
+                 services"
+            )),
+        }
     }
 
     /// Warns that the steps are still to do, because the cluster cannot answer them now.
     pub fn postpone(&self) {
         if self.buses[0].client().root().is_some() {
-            self.warn_unless_done(Err(Failure::local("a shard has not answered")));
+            self.warn_of_undone("a shard has not answered");
         }
     }
 
-    fn warn_unless_done(&self, result: Result<()>) {
-        let Err(failure) = result else { return };
+    fn warn_of_undone(&self, why: &str) {
         let user = self.user;
         let next = match self.buses[0].client().root() {
             Some(_) => format!(
@@ -90,86 +113,40 @@ impl<'a> Aftermath<'a> {
             ),
             None => format!("unibusctl trust show --user {user}"),
         };
-        self.cx.warn_of_undone(WarningCode::KeyNotEnded.with(format!(
-            "so far only the nodes enforce what {user} has lost: {}\nleft to do: {next}",
-            failure.message
-        )));
+        self.cx.warn_of_undone(
+            WarningCode::KeyNotEnded
+                .with(format!("so far only the nodes enforce what {user} has lost: {why}\nleft to do: {next}")),
+        );
     }
 
-    async fn end_devices_in_rooms(&self) -> Result<()> {
-        for bus in &self.buses {
-            let done = bus.end_devices_in_rooms(self.user, &self.ending).await.during("record the revoked devices")?;
-            if self.cx.global.verbose && !done.rooms.is_empty() {
-                self.cx.hint(format!("recorded the revoked devices in {}", count(done.rooms.len() as u64, "room")));
-            }
-            for (room, error) in done.left {
-                let message = format!("{room} does not name the revoked devices: {}", error.message);
-                self.cx.warn_of_undone(WarningCode::KeyNotEnded.with(message));
-            }
-        }
-        Ok(())
-    }
-
-    async fn name_uses(&self) -> Result<()> {
+    fn show_findings(&self, report: &EndReport) {
         let user = self.user;
-        let mut uses: Vec<KeyUse> = Vec::new();
-        for bus in &self.buses {
-            let found = bus.key_uses(user, &self.ending).await.during(format!("list what {user} has signed"))?;
-            let is_new = |it: &KeyUse| self.concerns(it) && !uses.contains(it);
-            uses.extend(found.uses.into_iter().filter(is_new).collect::<Vec<_>>());
-            for (room, error) in found.failed {
-                self.cx.warn(WarningCode::StepFailed.with(format!("{room} was not examined: {}", error.message)));
-            }
+        if self.cx.global.verbose && !report.recorded.is_empty() {
+            self.cx.hint(format!("recorded the revoked devices in {}", count(report.recorded.len() as u64, "room")));
+        }
+        for (room, error) in &report.left {
+            let message = format!("{room} does not name the revoked devices: {}", error.message);
+            self.cx.warn_of_undone(WarningCode::KeyNotEnded.with(message));
+        }
+        for (room, error) in &report.uses.failed {
+            self.cx.warn(WarningCode::StepFailed.with(format!("{room} was not examined: {}", error.message)));
         }
 
-        let lines = uses.iter().map(|found| {
+        let lines = report.uses.uses.iter().map(|found| {
             let (what, remedy) = describe_use(user, found);
             let place = found.subject.as_ref().map(|subject| format!("in {subject}, ")).unwrap_or_default();
             format!("check: {place}{user} {what}; {remedy}")
         });
         let mut lines: Vec<String> = lines.collect();
         lines.dedup();
-        self.list(lines);
-        Ok(())
-    }
-
-    /// Returns whether a use belongs to the keys that this command has ended.
-    fn concerns(&self, found: &KeyUse) -> bool {
-        match &self.ending {
-            Ending::Devices(devices) => {
-                found.what == Use::KeyBackup || found.device.is_some_and(|device| devices.contains(&device))
-            }
-            _ => found.has_ended,
-        }
-    }
-
-    fn list(&self, lines: Vec<String>) {
         lines.iter().take(LISTED_MAX).for_each(|line| self.cx.notify(line));
         if lines.len() > LISTED_MAX {
             self.cx.notify(format!("and {} more: unibusctl trust show --user {}", lines.len() - LISTED_MAX, self.user));
         }
     }
 
-    async fn sign_ends(&self) -> Result<()> {
-        let user = self.user;
-        let caller = &self.buses[0];
-        let plan = caller.plan_key_ends(user, &self.ending).await?;
-        if plan.ends.is_empty() {
-            return Ok(());
-        }
-        // The rooms of a user who only loses a right need no review. Users do, because one of them may be a thief's.
-        let loses_only_rights = |end: &KeyEnd| end.extent() == KeyEndExtent::Certificates && end.kept.is_some();
-        if !plan.certificates.is_empty() || !plan.rooms.is_empty() && !plan.ends.iter().all(loses_only_rights) {
-            self.confirm(&plan)?;
-        }
-        caller.end_keys(&plan).await.during(format!("end the keys of {user}"))?;
-        self.cx
-            .hint(format!("signed the end of the key, device or right that {user} has lost; `unibusctl service refresh` tells services"));
-        Ok(())
-    }
-
-    /// Shows the users and rooms that would be certified again, and asks.
-    fn confirm(&self, plan: &EndPlan) -> Result<()> {
+    /// Shows the users and rooms that would be certified again, and returns whether they were vouched for.
+    fn confirm(&self, plan: &EndPlan) -> bool {
         let users = plan.certificates.iter().map(|it| format!("certify again: {}", describe_certificate(it)));
         let rooms =
             plan.rooms.iter().map(|room| format!("certify again: room {}, created by {}", room.subject, room.creator));
@@ -181,13 +158,10 @@ impl<'a> Aftermath<'a> {
              added one, decline, and first revoke or remove it",
             self.user
         );
-        let is_confirmed = match self.is_genuine {
+        match self.is_genuine {
             true => self.cx.confirm_loss(&consequence, &self.confirmation).is_ok(),
             false => self.cx.is_vouched_for(&consequence, &self.confirmation),
-        };
-        let declined =
-            "nobody has vouched for the users and rooms above; revoke or remove those that a thief has added";
-        if is_confirmed { Ok(()) } else { Err(Failure::local(declined)) }
+        }
     }
 }
 
