@@ -1,7 +1,6 @@
 package unibus
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"unibus/internal/devcluster"
 )
 
 var bin = os.Getenv("BIN")
@@ -50,27 +51,13 @@ func withNode(m *testing.M) error {
 	return nil
 }
 
-// startNode starts a cluster of one node, which becomes the default profile.
-func startNode(dir string, flags ...string) (stop func(), err error) {
-	dev := exec.Command(filepath.Join(bin, "unibus-node"), "dev", "--json", "--control", "--nodes", "1",
-		"--dir", filepath.Join(dir, "dev"))
-	dev.Args = append(dev.Args, flags...)
-	dev.Stderr = os.Stderr
-	input := ok(dev.StdinPipe())
-	output := ok(dev.StdoutPipe())
-	if err := dev.Start(); err != nil {
+// startNode starts a cluster of one node, which becomes the default profile of a home directory.
+func startNode(home string, options ...string) (stop func(), err error) {
+	dev, err := devcluster.Start(filepath.Join(bin, "unibus-node"), home, options...)
+	if err != nil {
 		return nil, err
 	}
-	stop = func() {
-		input.Close()
-		dev.Wait()
-	}
-
-	if _, err := bufio.NewReader(output).ReadString('\n'); err != nil {
-		stop()
-		return nil, fmt.Errorf("read the ready line of unibus-node dev: %w", err)
-	}
-	return stop, nil
+	return dev.Close, nil
 }
 
 // ok unwraps the result of a step that sets a test up.

@@ -1,4 +1,4 @@
-//! Support for the tests of an application: a real cluster of one node, and messages and jobs for unit tests.
+//! Support for the tests of an application: a real cluster, and messages and jobs for unit tests.
 //!
 //! ```no_run
 //! # async fn test() -> Result<(), unibus_client::Error> {
@@ -12,10 +12,13 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use serde::Deserialize;
 use unibus_proto::files::{CredentialBundle, Identity};
@@ -34,9 +37,10 @@ use crate::{
 /// The variable that names the program `unibus-node`.
 const PROGRAM_VARIABLE: &str = "UNIBUS_TEST_NODE";
 
-/// The shell script that runs the cluster until its standard input closes. The shell then removes the directory, which
-/// a killed test could not do.
-const CLUSTER_SCRIPT: &str = r#""$1" dev --json --control --nodes 1 --shards 1 --dir "$2/cluster"; rm -rf -- "$2""#;
+/// The shell script that runs a command, and then removes a directory, which a killed test could not do.
+const CLUSTER_SCRIPT: &str = r#"dir=$1; shift; "$@"; rm -rf -- "$dir""#;
+/// The time after which `dev` counts as hung. It gives a node 60 s to become ready.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 
 fn cluster_error(step: &str, why: impl Display) -> Error {
     Error::new(ErrorCode::Invalid, format!("test cluster: {step}: {why}"))
@@ -67,11 +71,120 @@ pub fn job(content: impl Into<Message>) -> Job {
     Job { position: Position::of(&message, 0), message, deliveries: 1, lease_id: 0, content_error: None }
 }
 
+/// A node of a [`DevCluster`].
+#[derive(Clone, Debug, Deserialize)]
+#[non_exhaustive]
+pub struct DevNode {
+    /// The node's name: `n1`, `n2` and so on.
+    pub name: String,
+    /// The process id, or `None` while the node is down.
+    pub pid: Option<i32>,
+    /// The address for clients.
+    pub client: SocketAddr,
+    /// The address for the other nodes.
+    pub peer: SocketAddr,
+    /// The address for health checks and metrics.
+    pub admin: SocketAddr,
+    /// The directory with the node's configuration, log and data.
+    pub dir: PathBuf,
+}
+
+/// A line with which `unibus-node dev --json` describes its cluster.
+#[derive(Default, Deserialize)]
+struct Description {
+    identity: PathBuf,
+    ca: PathBuf,
+    nodes: Vec<DevNode>,
+}
+
+/// A running `unibus-node dev`, for a test that needs several nodes or other options than a [`TestCluster`] has. The nodes
+/// shut down when it is dropped or when this process ends. Its methods block.
+///
+/// ```no_run
+/// # fn test() -> Result<(), unibus_client::Error> {
+/// let mut command = std::process::Command::new("unibus-node");
+/// command.args(["dev", "--nodes", "3", "--dir", "/tmp/test/dev"]).env("HOME", "/tmp/test");
+/// let mut cluster = unibus_client::testing::DevCluster::start(command)?;
+/// cluster.control("kill n2")?;
+/// # Ok(()) }
+/// ```
+pub struct DevCluster {
+    process: Child,
+    /// The lines of the standard output. The mutex only makes the type `Sync`.
+    lines: parking_lot::Mutex<mpsc::Receiver<String>>,
+    description: Description,
+}
+
+impl DevCluster {
+    /// Runs `command`, which is `unibus-node dev` with its options, and waits until the nodes are ready. It adds the
+    /// options `--json` and `--control`.
+    pub fn start(command: Command) -> Result<Self, Error> {
+        Self::launch(command).map_err(|why| cluster_error("start unibus-node dev", why))
+    }
+
+    fn launch(mut command: Command) -> io::Result<Self> {
+        let mut process = command.args(["--json", "--control"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let output = BufReader::new(process.stdout.take().expect("a pipe"));
+        let (sender, lines) = mpsc::channel();
+        #[allow(clippy::disallowed_methods, reason = "a real process is never part of a simulation")]
+        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+
+        let mut cluster = Self { process, lines: lines.into(), description: Description::default() };
+        cluster.read_answer().map(|()| cluster)
+    }
+
+    /// The nodes, as of the last command.
+    pub fn nodes(&self) -> &[DevNode] {
+        &self.description.nodes
+    }
+
+    /// The path of the certificate authority that clients trust.
+    pub fn ca(&self) -> &Path {
+        &self.description.ca
+    }
+
+    /// Runs a command such as `stop n1`, `kill n1 n2` or `start n1`, and waits until it is done.
+    pub fn control(&mut self, command: &str) -> Result<(), Error> {
+        let sent = writeln!(self.process.stdin.as_mut().expect("a pipe"), "{command}");
+        sent.and_then(|()| self.read_answer()).map_err(|why| cluster_error(command, why))
+    }
+
+    /// Ends the cluster without an orderly shutdown, in which the nodes would hand their leaderships over to each other.
+    pub fn kill(&mut self) {
+        // It has ended already if this fails.
+        drop(self.process.kill());
+    }
+
+    fn read_answer(&mut self) -> io::Result<()> {
+        let line = match self.lines.get_mut().recv_timeout(ANSWER_TIMEOUT) {
+            Ok(line) => line,
+            Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("it has ended")),
+            Err(RecvTimeoutError::Timeout) => {
+                // A late answer would be taken for that of the next command.
+                self.kill();
+                return Err(io::Error::other(format!("it has not answered in {ANSWER_TIMEOUT:?}")));
+            }
+        };
+        let answer: serde_json::Value = serde_json::from_str(&line)?;
+        if let Some(why) = answer["error"].as_str() {
+            return Err(io::Error::other(why));
+        }
+        self.description = serde_json::from_value(answer)?;
+        Ok(())
+    }
+}
+
+impl Drop for DevCluster {
+    fn drop(&mut self) {
+        // Waiting closes the input first.
+        drop(self.process.wait());
+    }
+}
+
 /// A cluster of one node in a temporary directory. It ends when it is dropped or when this process ends, even by SIGKILL.
 /// Its methods block.
 pub struct TestCluster {
-    process: Child,
-    answers: BufReader<ChildStdout>,
+    dev: DevCluster,
     admin: CredentialBundle,
 }
 
@@ -101,25 +214,23 @@ impl TestCluster {
         let dir = tempfile::Builder::new().prefix("unibus-").tempdir()?;
         let mut log = tempfile::tempfile()?;
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", CLUSTER_SCRIPT, "sh"]).arg(program).arg(dir.path());
+        shell.args(["-c", CLUSTER_SCRIPT, "sh"]).arg(dir.path()).arg(program);
+        shell.args(["dev", "--nodes", "1", "--shards", "1", "--dir"]).arg(dir.path().join("cluster"));
         shell
             .env_clear()
             .envs(std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"UNIBUS_")));
         shell.env("XDG_CONFIG_HOME", dir.path()).env("XDG_DATA_HOME", dir.path());
         // In a process group of its own, the shell outlives a Ctrl-C and can clean up.
-        shell.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log.try_clone()?);
-        let mut process = shell.spawn()?;
-        drop(dir.keep());
+        shell.process_group(0).stderr(log.try_clone()?);
 
-        let mut answers = BufReader::new(process.stdout.take().expect("a pipe"));
-        let mut line = String::new();
-        match answers.read_line(&mut line).and_then(|_| load_admin_bundle(&line)) {
-            Ok(admin) => Ok(Self { process, answers, admin }),
-            Err(error) => {
-                process.wait()?;
+        match DevCluster::launch(shell) {
+            Ok(dev) => {
+                drop(dir.keep());
+                Ok(Self { admin: dev.description.load_admin_bundle()?, dev })
+            }
+            Err(why) => {
                 log.rewind()?;
-                let said = io::read_to_string(log)?;
-                Err(if line.is_empty() { io::Error::other(format!("it has ended: {}", said.trim())) } else { error })
+                Err(io::Error::other(format!("{why}: {}", io::read_to_string(log)?.trim())))
             }
         }
     }
@@ -133,50 +244,22 @@ impl TestCluster {
 
     /// Stops the node, for the test of an outage.
     pub fn stop_node(&mut self) -> Result<(), Error> {
-        self.send_control_command("stop n1").map_err(|why| cluster_error("stop the node", why))
+        self.dev.control("stop n1")
     }
 
     /// Starts the node again with its data, and waits until it is ready.
     pub fn start_node(&mut self) -> Result<(), Error> {
-        self.send_control_command("start n1").map_err(|why| cluster_error("start the node", why))
-    }
-
-    fn send_control_command(&mut self, command: &str) -> io::Result<()> {
-        writeln!(self.process.stdin.as_mut().expect("a pipe"), "{command}")?;
-        let mut line = String::new();
-        self.answers.read_line(&mut line)?;
-        let answer: serde_json::Value = serde_json::from_str(&line)?;
-        answer["error"].as_str().map_or(Ok(()), |why| Err(io::Error::other(why)))
+        self.dev.control("start n1")
     }
 }
 
-impl Drop for TestCluster {
-    fn drop(&mut self) {
-        // Waiting closes the input first.
-        drop(self.process.wait());
+impl Description {
+    /// Loads the admin's credentials from the files that the description names.
+    fn load_admin_bundle(&self) -> io::Result<CredentialBundle> {
+        let identity = Identity::load(&self.identity).map_err(|error| io::Error::other(error.to_string()))?;
+        let nodes = self.nodes.iter().map(|node| node.client.to_string()).collect();
+        Ok(CredentialBundle::new(identity, std::fs::read_to_string(&self.ca)?, nodes))
     }
-}
-
-/// Loads the admin's credentials from the files that the ready line of `unibus-node dev --json` names.
-fn load_admin_bundle(ready_line: &str) -> io::Result<CredentialBundle> {
-    #[derive(Deserialize)]
-    struct Ready {
-        identity: PathBuf,
-        ca: PathBuf,
-        nodes: Vec<Node>,
-    }
-    #[derive(Deserialize)]
-    struct Node {
-        client: String,
-    }
-
-    let Ready { identity, ca, nodes } = serde_json::from_str(ready_line)?;
-    let identity = Identity::load(&identity).map_err(|error| io::Error::other(error.to_string()))?;
-    Ok(CredentialBundle::new(
-        identity,
-        std::fs::read_to_string(ca)?,
-        nodes.into_iter().map(|node| node.client).collect(),
-    ))
 }
 
 /// The users and subjects of one test. Its users are not admins, and may create rooms under its prefix.
@@ -194,10 +277,8 @@ impl Sandbox {
     /// Creates a sandbox in a cluster that the caller has started, from the line that `unibus-node dev --json` printed.
     #[doc(hidden)]
     pub fn in_cluster(ready_line: &str, prefix: &str) -> Result<Self, Error> {
-        Ok(Self::new(
-            load_admin_bundle(ready_line).map_err(|why| cluster_error("read its ready line", why))?,
-            prefix.into(),
-        ))
+        let load = || serde_json::from_str::<Description>(ready_line)?.load_admin_bundle();
+        Ok(Self::new(load().map_err(|why| cluster_error("read its ready line", why))?, prefix.into()))
     }
 
     /// The first token of the sandbox's subjects.

@@ -1,23 +1,27 @@
 //! `unibus-node dev` as a child process.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use unibus_client::testing::DevCluster;
 
 use super::{Home, environment, until};
 
 /// A running cluster, which stops when this is dropped.
 pub struct Cluster {
-    process: Child,
+    process: Process,
     pub home: Home,
-    /// The file with the standard output and standard error of the process.
+    /// The file with the output that the process has for people.
     log: PathBuf,
-    /// True with `--control`, where a node ends only on request.
-    is_controlled: bool,
+}
+
+enum Process {
+    /// The SDK's kit runs the cluster, in which a node ends only on request.
+    Controlled(DevCluster),
+    Interactive(Child),
+    Ended,
 }
 
 impl Cluster {
@@ -25,33 +29,34 @@ impl Cluster {
     /// program is killed.
     pub fn start(mut program: Command, home: Home, folder: &str) -> Self {
         let nodes = home.use_small_wal_files(folder);
-        program.args(["dev", "--json", "--control", "--nodes", &nodes.to_string()]).stdin(Stdio::piped());
-        let mut cluster = Self::spawn(program, home, folder);
-        cluster.wait("the cluster is ready", |cluster| !cluster.answers().is_empty());
+        program.args(["dev", "--nodes", &nodes.to_string()]);
+        let mut cluster = Self::prepare(&mut program, home, folder);
+        let dev = DevCluster::start(program).unwrap_or_else(|error| panic!("{error}: {}", cluster.said()));
+        cluster.process = Process::Controlled(dev);
         cluster
     }
 
     /// Runs a `dev` or `demo` command as a person does, and waits for the end of its instructions.
     pub fn start_interactive(mut command: Command, home: Home, folder: &str) -> Self {
-        command.stdin(Stdio::null());
-        let mut cluster = Self::spawn(command, home, folder);
-        cluster.wait("the cluster is ready", |cluster| cluster.said().contains("Ctrl-C stops the nodes"));
+        let mut cluster = Self::prepare(&mut command, home, folder);
+        cluster.process = Process::Interactive(command.stdin(Stdio::null()).spawn().unwrap());
+        until("the cluster is ready", || {
+            let is_running = match &mut cluster.process {
+                Process::Interactive(process) => matches!(process.try_wait(), Ok(None)),
+                _ => false,
+            };
+            assert!(is_running, "dev has ended: {}", cluster.said());
+            cluster.said().contains("Ctrl-C stops the nodes")
+        });
         cluster
     }
 
-    fn spawn(mut command: Command, home: Home, folder: &str) -> Self {
+    /// Gives `command` its home, its folder and its log, and returns a cluster that has no process yet.
+    fn prepare(command: &mut Command, home: Home, folder: &str) -> Self {
         let log = home.path().join(format!("{folder}.log"));
         let file = File::create(&log).unwrap();
-        environment(&mut command, home.path()).args(["--dir", folder]).stdout(file.try_clone().unwrap()).stderr(file);
-        let process = command.spawn().unwrap();
-        Self { is_controlled: process.stdin.is_some(), process, home, log }
-    }
-
-    fn wait(&mut self, what: &str, holds: impl Fn(&Self) -> bool) {
-        until(what, || {
-            assert!(matches!(self.process.try_wait(), Ok(None)), "dev has ended: {}", self.said());
-            holds(self)
-        });
+        environment(command, home.path()).args(["--dir", folder]).stdout(file.try_clone().unwrap()).stderr(file);
+        Self { process: Process::Ended, home, log }
     }
 
     /// The output of the process.
@@ -59,50 +64,47 @@ impl Cluster {
         fs::read_to_string(&self.log).unwrap()
     }
 
-    /// The ready line, and the answers to the commands since then.
-    fn answers(&self) -> Vec<Value> {
-        self.said().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
-    }
-
     /// Runs a command of `dev --control`, and waits until it is done.
     pub fn control(&mut self, command: &str) {
-        let earlier = self.answers().len();
-        writeln!(self.process.stdin.as_ref().unwrap(), "{command}").unwrap();
-        self.wait(command, |cluster| cluster.answers().len() > earlier);
-        assert_eq!(self.answers()[earlier].get("error"), None, "{command}");
+        let Process::Controlled(dev) = &mut self.process else { panic!("{command}: the cluster takes no commands") };
+        dev.control(command).unwrap_or_else(|error| panic!("{error}: {}", self.said()));
     }
 
     /// Writes the profile `dev` for this cluster in a home, with the identity file of a user there.
     pub fn add_profile(&self, home: &Home, user: &str) {
-        let ready = &self.answers()[0];
-        let nodes = ready["nodes"].as_array().unwrap();
-        let nodes: String = nodes.iter().map(|node| format!(" --node {}", node["client"])).collect();
-        home.ok(&format!("unibusctl profile add dev --identity {user}.identity --ca {}{nodes}", ready["ca"]));
+        let Process::Controlled(dev) = &self.process else { panic!("the cluster has not described itself") };
+        let nodes: String = dev.nodes().iter().map(|node| format!(" --node {}", node.client)).collect();
+        home.ok(&format!("unibusctl profile add dev --identity {user}.identity --ca {:?}{nodes}", dev.ca()));
     }
 
     /// Shuts the nodes down as Ctrl-C does. `dev` kills a node that does not stop in time.
     pub fn interrupt(&mut self) {
-        if matches!(self.process.try_wait(), Ok(None)) {
-            kill_process(Pid::from_child(&self.process), Signal::INT).ok();
+        match std::mem::replace(&mut self.process, Process::Ended) {
+            Process::Interactive(mut process) => {
+                if matches!(process.try_wait(), Ok(None)) {
+                    kill_process(Pid::from_child(&process), Signal::INT).ok();
+                }
+                process.wait().ok();
+            }
+            Process::Controlled(dev) => {
+                drop(dev);
+                let said = self.said();
+                assert!(std::thread::panicking() || !said.contains("it starts again"), "a node has crashed: {said}");
+            }
+            Process::Ended => {}
         }
-        self.process.wait().ok();
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            return self.interrupt();
-        }
-
         // In an orderly shutdown, the nodes would first try to hand their leaderships over to each other.
-        if self.process.stdin.is_some() {
-            let ready = &self.answers()[0];
-            let names: Vec<_> =
-                ready["nodes"].as_array().unwrap().iter().filter_map(|node| node["name"].as_str()).collect();
+        if let Process::Controlled(dev) = &self.process
+            && !std::thread::panicking()
+        {
+            let names: Vec<&str> = dev.nodes().iter().map(|node| node.name.as_str()).collect();
             self.control(&format!("kill {}", names.join(" ")));
         }
         self.interrupt();
-        assert!(!self.is_controlled || !self.said().contains("it starts again"), "a node has crashed: {}", self.said());
     }
 }

@@ -14,9 +14,10 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use unibus_client::testing::DevNode;
 
 use crate::check::{Checked, TIMEOUT, require};
-use crate::dev::{Dev, Node};
+use crate::dev::Dev;
 use crate::line::Line;
 
 /// Number of nodes.
@@ -40,7 +41,7 @@ pub struct Cluster {
     bin: PathBuf,
     dir: PathBuf,
     dev: Mutex<Dev>,
-    nodes: RefCell<Vec<Node>>,
+    nodes: RefCell<Vec<DevNode>>,
     /// Number of restores, which names the folder of the nodes that were lost last.
     restores: Cell<u32>,
     relays: RefCell<JoinSet<()>>,
@@ -86,7 +87,7 @@ impl Cluster {
         self.bin.join("unibus-node")
     }
 
-    fn nodes(&self) -> Vec<Node> {
+    fn nodes(&self) -> Vec<DevNode> {
         self.nodes.borrow().clone()
     }
 
@@ -149,7 +150,7 @@ impl Cluster {
 
     /// Runs a command of `dev` for the named nodes. Fails if a node has crashed, which a restart by `dev` would hide.
     async fn control(&self, verb: &str, names: &str) -> Checked {
-        let nodes = self.dev.lock().await.run(&format!("{verb} {names}")).await?;
+        let nodes = self.dev.lock().await.run(format!("{verb} {names}")).await?;
         for (before, now) in self.nodes.replace(nodes.clone()).iter().zip(&nodes) {
             let is_killed = verb == "kill" && names.contains(&now.name);
             let complaint = format!("{} has ended by itself; --keep keeps its log", now.name);
@@ -170,7 +171,7 @@ impl Cluster {
 
     /// Sends a signal to a node, if it runs.
     pub fn signal(&self, node: usize, signal: Signal) -> Checked {
-        let Node { name, pid, .. } = &self.nodes()[node];
+        let DevNode { name, pid, .. } = &self.nodes()[node];
         let sent = pid.and_then(Pid::from_raw).map_or(Ok(()), |pid| kill_process(pid, signal));
         Ok(sent.map_err(|why| format!("signal {name}: {why}; --keep keeps its log"))?)
     }
@@ -189,7 +190,7 @@ impl Cluster {
         self.kill_all().await?;
 
         let mut hosts = format!("shards = {NODES}\n");
-        for Node { name, client, peer, admin, .. } in self.nodes() {
+        for DevNode { name, client, peer, admin, .. } in self.nodes() {
             let [client, peer, admin] = [client, peer, admin].map(|address| address.port());
             hosts += &format!(
                 "[[node]]\nname = \"{name}\"\nhost = \"127.0.0.1\"\ndata_dir = \"data\"\nclient_port = {client}\n\
@@ -243,7 +244,7 @@ impl Drop for Cluster {
 }
 
 /// Sets the port on which a node listens from its next start on. The address that clients are told stays the same.
-fn listen_for_clients(node: &Node, port: u16) -> Checked {
+fn listen_for_clients(node: &DevNode, port: u16) -> Checked {
     let path = node.dir.join("node.toml");
     let config = fs::read_to_string(&path)?;
     // The table `listen` precedes the list of all nodes.

@@ -1,18 +1,16 @@
 """Runs one node for all tests, under a temporary home directory."""
 
 import itertools
+import json
 import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support import BIN, CHECKOUT, Cluster, ctl
+from support import BIN, Cluster, ctl
 
 import unibus
-
-sys.path.append(str(CHECKOUT / "chaos/lib"))
-from dev_cluster import DevCluster
+from unibus.testing import TestCluster
 
 numbers = itertools.count()
 os.environ["PATH"] = f"{BIN}{os.pathsep}{os.environ['PATH']}"
@@ -26,17 +24,15 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         del os.environ[name]
     os.environ["HOME"] = str(home)
 
-    dev = DevCluster(BIN, home, os.environ, "--nodes", "1")
-    try:
-        [node] = dev.state["nodes"]
-        started = Cluster(home, node["client"], Path(dev.state["ca"]), node["pid"])
+    with TestCluster(home=home, dev_options=[]):
+        [address] = json.loads(ctl("profile", "show", "--json"))["nodes"]
+        pid = int((home / "dev/n1/pid").read_text().split()[0])
+        started = Cluster(home, address, home / "dev/n1/client-ca.crt", pid)
         ctl("identity", "new", "bob", cwd=home)
         ctl("user", "add", "bob", "--key", home / "bob.pub")
         ctl("profile", "add", "bob", "--identity", home / "bob.identity", "--ca", started.ca, "--node", started.address)
         ctl("--profile", "bob", "whoami")
         yield started
-    finally:
-        dev.close()
 
 
 @pytest.fixture(scope="session")

@@ -1,20 +1,18 @@
 """Tests in a cluster that has a root."""
 
-import os
 from pathlib import Path
 
 import pytest
-from dev_cluster import DevCluster
-from support import BIN, ctl, raises
+from support import ctl, raises
 
 import unibus
+from unibus.testing import TestCluster
 
 
 @pytest.mark.usefixtures("cluster")
 def test_the_root_comes_with_a_bundle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
-    dev = DevCluster(BIN, tmp_path, os.environ, "--nodes", "1", "--root")
-    try:
+    with TestCluster(home=tmp_path, dev_options=["--root"]):
         bundles = {name: ctl("service", "new", name, "--out", "-") for name in ("eve", "billing")}
         monkeypatch.setenv("UNIBUS_CREDENTIALS", bundles["eve"])
         with unibus.sync.connect() as eve:
@@ -30,5 +28,3 @@ def test_the_root_comes_with_a_bundle(tmp_path: Path, monkeypatch: pytest.Monkey
                 room.publish("4711")
             ctl("--profile", "dev", "grant", "add", "eve", "create", "cards")
             room.publish("4711")
-    finally:
-        dev.close()

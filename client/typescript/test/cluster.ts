@@ -1,17 +1,16 @@
 // A cluster of one node under a temporary home directory, and the means that all tests share.
 
 import assert from "node:assert/strict";
-import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
+import { execFile } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
 import { after, test, type TestContext } from "node:test";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import { type Bus, connect, type EnsureRoomOptions, type Logger, type Message, type Room, UnibusError } from "unibus";
+import { TestCluster } from "unibus/testing";
 
 /** The time after which a test counts as hung. */
 export const TIMEOUT_MS = 120_000;
@@ -26,20 +25,16 @@ for (const name of Object.keys(process.env).filter((name) => /^(UNIBUS_|XDG_|CRE
 }
 process.env["HOME"] = home;
 
-const devOptions = ["--json", "--control", "--nodes", "1", "--dir", join(home, "dev")];
-const dev = spawn(join(bin, "unibus-node"), ["dev", ...devOptions], { stdio: ["pipe", "pipe", "inherit"] });
-const readyLine = await new Promise<string>((resolve, reject) => {
-  createInterface({ input: dev.stdout }).once("line", resolve);
-  dev.on("exit", () => reject(new Error("the cluster has ended before it was ready")));
-});
-const [{ pid }] = (JSON.parse(readyLine) as { nodes: [{ pid: number }] }).nodes;
+process.env["UNIBUS_TEST_NODE"] = join(bin, "unibus-node");
+const cluster = await TestCluster.start({ home, devOptions: [] });
+delete process.env["UNIBUS_TEST_NODE"];
+const pid = Number.parseInt(readFileSync(join(home, "dev/n1/pid"), "utf8"));
 
 /** The admin's connection. */
 export const bus = await connect("dev");
 
 after(async () => {
-  dev.stdin.end();
-  await once(dev, "exit");
+  await cluster.close();
   rmSync(home, { recursive: true });
 });
 

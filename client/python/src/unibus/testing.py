@@ -14,6 +14,7 @@ import tempfile
 import threading
 import time
 import weakref
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, final
@@ -30,7 +31,7 @@ __all__ = ["Sandbox", "TestCluster", "job", "message", "reply"]
 # The path of a Unix socket has at most 107 bytes, and the node adds about half of that to the temporary directory.
 _TEMPORARY_PATH_MAX = 48
 # Runs the cluster until its input ends. The shell then removes the directory, which a killed test could not do.
-_SCRIPT = '"$0" dev --json --control --nodes 1 --shards 1 --dir "$1/cluster"; rm -rf -- "$1"'
+_SCRIPT = '"$@"; rm -rf -- "$0"'
 
 
 def _fields(subject: str, headers: Headers | None, user: str, sequence: int, file: File | None = None) -> Fields:
@@ -97,13 +98,15 @@ def _find_node() -> str:
 class TestCluster:
     """A cluster of one node in a temporary directory. It ends with `close`, and with this process at the latest.
 
-    The program is `$UNIBUS_TEST_NODE`, or else `unibus-node` on the PATH.
+    The program is `$UNIBUS_TEST_NODE`, or else `unibus-node` on the PATH. `dev_options` are options of
+    `unibus-node dev`, such as `--root`. With `home`, the cluster keeps its folder `dev` and its admin's profile `dev` in
+    that home directory, so that a test can run `unibusctl` with it. The caller removes it.
     """
 
     # Without this, pytest would look for tests in the class.
     __test__ = False
 
-    def __init__(self) -> None:
+    def __init__(self, *, home: Path | None = None, dev_options: Sequence[str] = ("--shards", "1")) -> None:
         program = _find_node()
         parent = None if len(tempfile.gettempdir()) <= _TEMPORARY_PATH_MAX else "/tmp"
         self._directory = Path(tempfile.mkdtemp(prefix="unibus-", dir=parent))
@@ -111,11 +114,13 @@ class TestCluster:
         cleanup.callback(shutil.rmtree, self._directory, ignore_errors=True)
         self._close = weakref.finalize(self, cleanup.close)
 
-        homes = dict.fromkeys(["XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(self._directory))
+        files = (home or self._directory).absolute()
+        homes = {"XDG_CONFIG_HOME": str(files / ".config"), "XDG_DATA_HOME": str(files / ".local/share")}
+        command = [program, "dev", "--json", "--control", "--nodes", "1", "--dir", str(files / "dev"), *dev_options]
         try:
             self._log = cleanup.enter_context((self._directory / "log").open("a+", errors="replace"))
             self._process = subprocess.Popen(
-                ["/bin/sh", "-c", _SCRIPT, program, self._directory],
+                ["/bin/sh", "-c", _SCRIPT, self._directory, *command],
                 env=_neutral_environment() | homes,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,

@@ -34,6 +34,17 @@ export async function globalSetup(): Promise<void> {
   process.env[SHARED] ||= (await (shared ??= TestCluster.start())).description;
 }
 
+/** The options of `TestCluster.start`. */
+export interface TestClusterOptions {
+  /**
+   * A home directory in which the cluster keeps its folder `dev` and its admin's profile `dev`, so that a test can run
+   * `unibusctl` with it. The caller removes it.
+   */
+  home?: string;
+  /** Options of `unibus-node dev`, such as `--root`, in place of `--shards 1`. */
+  devOptions?: readonly string[];
+}
+
 /** A real cluster of one node in a temporary folder. It does not keep the process running, and ends with it. */
 export class TestCluster implements AsyncDisposable {
   /** @internal The line that the cluster has printed when it was ready. */
@@ -45,11 +56,13 @@ export class TestCluster implements AsyncDisposable {
   readonly #ended: Promise<unknown>;
   #waits = 0;
 
-  private constructor() {
+  private constructor({ home, devOptions = ["--shards", "1"] }: TestClusterOptions) {
     const folder = mkdtempSync(resolve(tmpdir(), "unibus-"));
+    const files = resolve(home ?? folder);
     const inherited = Object.entries(process.env).filter(([name]) => !name.startsWith("UNIBUS_"));
-    const env = { ...Object.fromEntries(inherited), XDG_CONFIG_HOME: folder, XDG_DATA_HOME: folder };
-    const options = ["--json", "--control", "--nodes", "1", "--shards", "1", "--dir", join(folder, "cluster")];
+    const homes = { XDG_CONFIG_HOME: join(files, ".config"), XDG_DATA_HOME: join(files, ".local/share") };
+    const env = { ...Object.fromEntries(inherited), ...homes };
+    const options = ["--json", "--control", "--nodes", "1", "--dir", join(files, "dev"), ...devOptions];
     const args = ["-c", SCRIPT, folder, this.#program, "dev", ...options];
     const child = spawn("/bin/sh", args, { env, stdio: ["pipe", "pipe", "ignore"] });
 
@@ -61,8 +74,8 @@ export class TestCluster implements AsyncDisposable {
   }
 
   /** Starts the program that `UNIBUS_TEST_NODE` names, or else `unibus-node` from `PATH`, and waits for the node. */
-  static async start(): Promise<TestCluster> {
-    const cluster = new TestCluster();
+  static async start(options: TestClusterOptions = {}): Promise<TestCluster> {
+    const cluster = new TestCluster(options);
     const remedy = "put the unibus-node of this package's version on PATH, or set UNIBUS_TEST_NODE to its path";
     try {
       cluster.description = await cluster.#answer(`start a test cluster with ${cluster.#program}`, remedy);
