@@ -92,6 +92,7 @@ mod error;
 mod files;
 #[doc(hidden)]
 pub mod internal;
+mod key_store;
 mod message;
 mod publish;
 mod read;
@@ -101,6 +102,7 @@ mod rpc;
 pub mod state;
 pub mod testing;
 mod transport;
+mod trust;
 mod work;
 
 pub use admin::backup::Backup;

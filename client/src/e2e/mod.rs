@@ -12,18 +12,22 @@
 
 mod backup;
 pub(crate) mod digest;
-mod keyrings;
+pub(crate) mod keyrings;
 mod letters;
-mod messages;
+pub(crate) mod messages;
 mod opener;
-mod room_sealer;
-mod sealer;
+pub(crate) mod sealer;
 mod state;
-mod store;
-mod trust;
 
 pub use crate::error::refusal::{Outlook, Refusal};
+pub use crate::key_store::KeyStore;
 pub use crate::message::ack::AckFuture;
+pub use crate::trust::acquaintance::{Acquaintance, ReplacedKey};
+pub use crate::trust::file::Trust;
+pub use crate::trust::invitations::{InvitationTerms, Joined};
+pub(crate) use crate::trust::readers::SignedChange;
+pub use crate::trust::readers::{Opening, RoomReader};
+pub use crate::trust::rosters::RestoredRoster;
 pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
 pub use backup::room_keys::{BackupStatus, Restored};
 pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
@@ -35,17 +39,10 @@ pub use messages::reading::Opened;
 pub(crate) use messages::run::{self, RUN_MESSAGES_MAX};
 pub(crate) use messages::seen::SessionPlace;
 pub use opener::Opener;
-pub(crate) use room_sealer::RoomSealer;
 pub use sealer::Sealer;
+pub(crate) use sealer::room::RoomSealer;
 pub(crate) use state::bases::{HighestBases, ValueRank};
 pub(crate) use state::entries::StateSealer;
-pub use store::KeyStore;
-pub use trust::acquaintance::{Acquaintance, ReplacedKey};
-pub use trust::file::Trust;
-pub use trust::invitations::{InvitationTerms, Joined};
-pub(crate) use trust::readers::SignedChange;
-pub use trust::readers::{Opening, RoomReader};
-pub use trust::rosters::RestoredRoster;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

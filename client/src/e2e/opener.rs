@@ -11,7 +11,9 @@ use unibus_proto::v1;
 use unibus_proto::warning::WarningCode;
 
 use super::messages::ahead::ParallelDecryption;
-use super::{Opened, Refusal, Sealer};
+use super::messages::reading::Opened;
+use super::sealer::Sealer;
+use crate::error::refusal::Refusal;
 use crate::transport::warnings;
 use crate::{Error, ErrorCode, Item, Reason, Received, Situation};
 

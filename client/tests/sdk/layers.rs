@@ -5,12 +5,14 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up.
-const LAYERS: [&str; 18] = [
+const LAYERS: [&str; 20] = [
     "error",
     "transport",
     "message",
     "rpc",
     "admin",
+    "key_store",
+    "trust",
     "e2e",
     "bus",
     "read",

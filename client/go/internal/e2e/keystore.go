@@ -22,7 +22,7 @@ import (
 )
 
 // keyStore reads the pins that unibusctl and the Rust SDK have made for this device. They hold in addition to those
-// of Go programs. The records are those of client/src/e2e/store.rs, whose JSON has arrays of numbers for hashes. The
+// of Go programs. The records are those of client/src/key_store.rs, whose JSON has arrays of numbers for hashes. The
 // zero value has no records.
 type keyStore struct {
 	// The first of the paths that exists is the file.

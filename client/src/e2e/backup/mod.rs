@@ -1,4 +1,4 @@
 //! The user's backup of room keys, and the recovery key that opens it.
 
-pub(super) mod recovery_key;
-pub(super) mod room_keys;
+pub(crate) mod recovery_key;
+pub(crate) mod room_keys;

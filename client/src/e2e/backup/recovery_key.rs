@@ -121,13 +121,13 @@ impl RecoveryKey {
 
     /// Returns a check value that is derived from this recovery key. A key backup stores the value, so that a device
     /// can tell whether it was given the right recovery key.
-    pub(in crate::e2e) fn check_tag(&self) -> Bytes {
+    pub(crate) fn check_tag(&self) -> Bytes {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0[..]), KEY_CHECK_LABEL);
         Bytes::copy_from_slice(tag.as_ref())
     }
 
     /// Returns the unsigned description of a new backup under this recovery key.
-    pub(in crate::e2e) fn describe_backup(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
+    pub(crate) fn describe_backup(&self, user: &Handle, version: u64, created_ms: u64) -> KeyBackup {
         KeyBackup { user: user.to_string(), version, key_check: self.check_tag(), created_ms, revoked_devices: None }
     }
 
@@ -140,22 +140,12 @@ impl RecoveryKey {
     }
 
     /// Encrypts the key of an inbound session for the backup.
-    pub(in crate::e2e) fn seal(
-        &self,
-        of: BackupSlot<'_>,
-        session: &InboundSession,
-        nonce: [u8; NONCE_BYTES],
-    ) -> BackedUpKey {
+    pub(crate) fn seal(&self, of: BackupSlot<'_>, session: &InboundSession, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
         self.seal_key(of, session.first_index(), &session.export(), nonce)
     }
 
     /// Encrypts the secret of a keyring with this recovery key, as an entry of the user's key backup.
-    pub(in crate::e2e) fn seal_keyring(
-        &self,
-        of: BackupSlot<'_>,
-        keyring: &Keyring,
-        nonce: [u8; NONCE_BYTES],
-    ) -> BackedUpKey {
+    pub(crate) fn seal_keyring(&self, of: BackupSlot<'_>, keyring: &Keyring, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
         let room_id = keyring.terms().room_id.clone();
         let key = RoomKey { room_id, key: Bytes::from_owner(keyring.secret.clone()), ..RoomKey::default() };
         BackedUpKey { is_keyring: true, ..self.seal_key(of, 0, &key, nonce) }
@@ -172,14 +162,14 @@ impl RecoveryKey {
 
     /// Decrypts a session from the backup. Returns `None` unless it was encrypted with this recovery key for this user,
     /// backup version and session id.
-    pub(in crate::e2e) fn open(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<InboundSession> {
+    pub(crate) fn open(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<InboundSession> {
         let (session_id, opening) = InboundSession::import(&self.open_key(user, version, key)?)?;
         (session_id[..] == key.session_id[..]).then_some(opening)
     }
 
     /// Decrypts a keyring's secret from the backup. Returns `None` unless it was encrypted with this recovery key for
     /// this user, backup version and id.
-    pub(in crate::e2e) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<KeyringSecret> {
+    pub(crate) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<KeyringSecret> {
         self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
     }
 
@@ -199,7 +189,7 @@ impl RecoveryKey {
 /// Identifies an entry of a key backup. The entry's encryption authenticates these fields, so a node cannot move the
 /// entry.
 #[derive(Clone, Copy)]
-pub(in crate::e2e) struct BackupSlot<'a> {
+pub(crate) struct BackupSlot<'a> {
     pub user: &'a Handle,
     /// The version of the backup.
     pub version: u64,

@@ -12,7 +12,7 @@ use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
 use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::Sealer;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::transport::platform::random;
 use crate::{Ending, Error, ErrorCode};
 
@@ -96,7 +96,7 @@ pub struct Restored {
 }
 
 /// Queues the session in the record `record_name` for the key backup. Does nothing if this device has no backup.
-pub(in crate::e2e) fn queue_for_backup(records: &mut Records<'_>, record_name: &str) -> Result<(), Error> {
+pub(crate) fn queue_for_backup(records: &mut Records<'_>, record_name: &str) -> Result<(), Error> {
     if let Some(mut kept) = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
         kept.missing.push(record_name.into());
         records.put(BACKUP_RECORD_NAME, &kept);
@@ -300,7 +300,7 @@ impl Sealer {
 
     /// Adds a keyring to the key backup, if this device has one. A failure is only logged, and [`backup`](Self::backup)
     /// then counts the keyring as missing.
-    pub(in crate::e2e) async fn back_up_keyring(&self, keyring: &Keyring) {
+    pub(crate) async fn back_up_keyring(&self, keyring: &Keyring) {
         let lacking = |records: &Records<'_>| match records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
             Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
             _ => Ok(None),
@@ -330,14 +330,14 @@ impl Sealer {
 
     /// Loads the secret of the keyring `id` from the local key store, which has it only if the keyring was backed up or
     /// restored from the key backup.
-    pub(in crate::e2e) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
+    pub(crate) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
         let kept: Option<BackedUpKeyring> = self.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))
     }
 
     /// Uploads the session keys that the backup lacks. A failed upload is not returned as an error:
     /// [`backup`](Self::backup) reports it, and the next new key triggers another attempt.
-    pub(in crate::e2e) async fn back_up_sessions(&self) -> Result<(), Error> {
+    pub(crate) async fn back_up_sessions(&self) -> Result<(), Error> {
         while let Some(UploadBatch { version, keys, record_names }) =
             self.read(|records| self.next_upload_batch(records)).await?
         {

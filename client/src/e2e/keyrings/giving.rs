@@ -56,7 +56,7 @@ pub struct ReturnedKeys {
 }
 
 /// A cursor for reading the keyrings of a room, one page at a time.
-pub(in crate::e2e) struct KeyringCursor {
+pub(crate) struct KeyringCursor {
     room: RoomId,
     after: Option<[u8; 32]>,
     /// The key of this user's invitation. If set, the cursor also opens keyrings whose secret was encrypted for that
@@ -75,7 +75,7 @@ impl KeyringCursor {
 }
 
 /// Returns the hash of the event that was the newest in the room's membership history (roster) when `keyring` was made.
-pub(in crate::e2e) fn roster_event_of(keyring: &Keyring) -> [u8; 32] {
+pub(crate) fn roster_event_of(keyring: &Keyring) -> [u8; 32] {
     keyring.terms().roster_hash[..].try_into().unwrap_or_default()
 }
 
@@ -89,10 +89,7 @@ fn is_and_was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_k
 impl Sealer {
     /// Fetches the next page of keyrings, and returns those that this device can open. Returns `None` after the last
     /// page.
-    pub(in crate::e2e) async fn fetch_next_keyrings(
-        &self,
-        cursor: &mut KeyringCursor,
-    ) -> Result<Option<Vec<Keyring>>, Error> {
+    pub(crate) async fn fetch_next_keyrings(&self, cursor: &mut KeyringCursor) -> Result<Option<Vec<Keyring>>, Error> {
         let after = cursor.after.map(|id| Bytes::copy_from_slice(&id)).unwrap_or_default();
         let page =
             self.client.keyrings(ListKeyringsRequest { room: Some(RoomKey::from(cursor.room).wire()), after }).await?;
@@ -125,7 +122,7 @@ impl Sealer {
 
     /// Shares each of a room's keyrings for which `is_chosen` is true, by storing a copy of its secret that is
     /// encrypted for each of `readers`. Returns the number of those keyrings.
-    pub(in crate::e2e) async fn give_chosen_keyrings(
+    pub(crate) async fn give_chosen_keyrings(
         &self,
         cursor: &mut KeyringCursor,
         readers: &[ReaderKey],
@@ -168,10 +165,7 @@ impl Sealer {
 
     /// Verifies a room from a listing, like [`verify_listed_encrypted`](Self::verify_listed_encrypted). Also returns
     /// `None` if the room cannot have keyrings (keys stored on the nodes), or if this user may not read them.
-    pub(in crate::e2e) async fn verify_room_with_keyrings(
-        &self,
-        room: &Room,
-    ) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_room_with_keyrings(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
         if !room.policy.is_some_and(|policy| policy.encrypt) || is_guest_in(room) {
             return Ok(None);
         }
@@ -181,11 +175,7 @@ impl Sealer {
     /// Shares the keyrings that encrypt a room's key-value entries, locks and schedules with the devices that lack
     /// them. The nodes report which device lacks which keyring, but only verified readers of the room get one, so a
     /// lying node cannot obtain a keyring for an outsider.
-    pub(in crate::e2e) async fn share_state(
-        &self,
-        state: &mut SealerState,
-        room: RoomId,
-    ) -> Result<SharedState, Error> {
+    pub(crate) async fn share_state(&self, state: &mut SealerState, room: RoomId) -> Result<SharedState, Error> {
         let mut shared = SharedState::default();
         if !state.rosters[&room].may_have_keyrings() {
             return Ok(shared);
@@ -231,7 +221,7 @@ impl Sealer {
 
     /// Shares a room's keyrings with an invited user who has not joined yet, by encrypting them for the invitation's
     /// key. This covers the keyrings of the room's state and of its shared history.
-    pub(in crate::e2e) async fn give_keyrings_to_invitee(&self, room: &Room, user: &Handle) -> Result<(), Error> {
+    pub(crate) async fn give_keyrings_to_invitee(&self, room: &Room, user: &Handle) -> Result<(), Error> {
         let Some((id, mut state)) = self.verify_room_with_keyrings(room).await? else { return Ok(()) };
         self.share_state(&mut state, id).await?;
         self.give_keyrings_to_member(&mut state, &mut KeyringCursor::new(id), user, false).await.map(drop)
@@ -239,11 +229,7 @@ impl Sealer {
 
     /// Opens the keyrings that were encrypted for this user's invitation key, and stores copies that are encrypted for
     /// this device.
-    pub(in crate::e2e) async fn take_invitation_keyrings(
-        &self,
-        room: RoomId,
-        invitation: &SigningKey,
-    ) -> Result<(), Error> {
+    pub(crate) async fn take_invitation_keyrings(&self, room: RoomId, invitation: &SigningKey) -> Result<(), Error> {
         let identity = self.client.identity();
         let user = identity.handle.clone();
         let own = ReaderKey { user, device: identity.device_id(), key: identity.curve25519_key(), expires_ms: 0 };
@@ -323,7 +309,7 @@ impl Sealer {
     /// Gives a member the keyrings that they may read: those from their time as a member, and those that the room
     /// shares as history. `earlier_key` includes memberships under a user key that was replaced. Returns the number of
     /// keyrings, and the number of the member's readers.
-    pub(in crate::e2e) async fn give_keyrings_to_member(
+    pub(crate) async fn give_keyrings_to_member(
         &self,
         state: &mut SealerState,
         cursor: &mut KeyringCursor,

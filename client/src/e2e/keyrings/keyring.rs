@@ -23,20 +23,20 @@ use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, PreKeyMessage, SessionConfig};
 use zeroize::Zeroizing;
 
-use crate::e2e::Refusal;
 use crate::e2e::letters::olm::account_for_wraps;
 use crate::e2e::messages::inbound::InboundSession;
+use crate::error::refusal::Refusal;
 
 const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
 
 /// The 32-byte secret of a keyring, from which its encryption keys are derived. It is zeroed when dropped.
-pub(in crate::e2e) type KeyringSecret = Zeroizing<[u8; 32]>;
+pub(crate) type KeyringSecret = Zeroizing<[u8; 32]>;
 
 /// A public key for which the secrets of keyrings are encrypted. It belongs to a device, to a user who has no devices
 /// yet, or to an invitation.
 #[derive(Clone, Debug)]
-pub(in crate::e2e) struct ReaderKey {
+pub(crate) struct ReaderKey {
     pub user: Handle,
     pub device: DeviceId,
     /// The reader's public Curve25519 key.
@@ -46,7 +46,7 @@ pub(in crate::e2e) struct ReaderKey {
 }
 
 /// A keyring whose signature was verified, but whose secret is not known yet.
-pub(in crate::e2e) struct LockedKeyring {
+pub(crate) struct LockedKeyring {
     pub verified: VerifiedKeyring,
     pub signed: Signed,
     pub actor: ActorProof,
@@ -54,14 +54,14 @@ pub(in crate::e2e) struct LockedKeyring {
 
 /// A verified keyring whose secret is known. A keyring is one device's secret for writing in one room. It encrypts and
 /// decrypts the session keys of messages, and the bodies of key-value entries, locks and schedules.
-pub(in crate::e2e) struct Keyring {
+pub(crate) struct Keyring {
     pub locked: LockedKeyring,
     pub secret: KeyringSecret,
     ticket_cipher: XChaCha20Poly1305,
     entry_cipher: XChaCha20Poly1305,
 }
 
-pub(in crate::e2e) fn derive_secret(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
+pub(crate) fn derive_secret(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
     let mut output = KeyringSecret::default();
     let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_DERIVATION_SALT).extract(input);
     let filled = extracted.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut output[..]));
@@ -76,7 +76,7 @@ fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTer
 /// Returns the public inputs from which a separate keyring is derived for the schedule `name` with this `body`. Their
 /// `audience_hash` depends on the body, but only this device can compute it, so nobody can use it to confirm a guess of
 /// the body.
-pub(in crate::e2e) fn derive_schedule_terms(
+pub(crate) fn derive_schedule_terms(
     identity: &Identity,
     of_state: &KeyringTerms,
     name: &str,
@@ -164,7 +164,7 @@ fn open_wrap(
 }
 
 /// Encrypts the secrets of keyrings for readers.
-pub(in crate::e2e) struct KeyringWrapper(Account);
+pub(crate) struct KeyringWrapper(Account);
 
 impl KeyringWrapper {
     /// Creates a wrapper with the keys of this device.

@@ -2,10 +2,9 @@
 //! keys, and the nodes store a copy of it that is encrypted for each reading device. The protocol is in
 //! `docs/internals/keyrings.md`.
 
-pub(super) mod audience;
-pub(super) mod giving;
-pub(super) mod keyring;
-pub(super) mod session;
-pub(super) mod succession;
-pub(super) mod tickets;
-pub(super) mod writer;
+pub(crate) mod giving;
+pub(crate) mod keyring;
+pub(crate) mod session;
+pub(crate) mod succession;
+pub(crate) mod tickets;
+pub(crate) mod writer;

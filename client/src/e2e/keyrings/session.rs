@@ -10,11 +10,11 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
 use super::writer::WritingKeyring;
-use crate::e2e::RoomSealer;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::messages::run::{RUN_MESSAGES_MIN, seal_run_messages};
 use crate::e2e::messages::seen::SessionPlace;
+use crate::e2e::sealer::room::RoomSealer;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::random;
 use crate::{Error, Message};
@@ -27,7 +27,7 @@ const SESSION_MESSAGES_MAX: u32 = 10_000;
 const MESSAGES_WITH_TICKET: u32 = 32;
 /// The interval at which a publisher checks the local key store for changes of the room's members that another program
 /// of this device has seen.
-pub(in crate::e2e) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An in-memory session for encrypting messages. Its key reaches the readers as a ticket, that is, encrypted with the
 /// writer's keyring.

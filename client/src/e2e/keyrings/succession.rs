@@ -9,12 +9,11 @@ use unibus_trust::Roster;
 
 use super::giving::{KeyringCursor, roster_event_of};
 use super::keyring::Keyring;
-use crate::Reason;
 use crate::e2e::messages::signed::signed_pin_record_name;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::trust::pins::room_pin_record_name;
-use crate::e2e::trust::rosters;
-use crate::{Error, ErrorCode};
+use crate::trust::pins::room_pin_record_name;
+use crate::trust::rosters;
+use crate::{Error, ErrorCode, Reason};
 
 /// A room that the nodes report under a subject at which this device remembers a different room.
 #[doc(hidden)]

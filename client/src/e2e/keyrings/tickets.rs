@@ -12,9 +12,9 @@ use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 use unibus_trust::Roster;
 
 use super::keyring::{Keyring, LockedKeyring};
-use crate::e2e::Refusal;
 use crate::e2e::messages::reading::session_cache_key;
 use crate::e2e::sealer::{Sealer, SealerState};
+use crate::error::refusal::Refusal;
 use crate::{Error, Received, RoomKey};
 
 /// The maximum number of keyrings that a reader caches. The same limit applies to the keyrings that it failed to open.
@@ -38,7 +38,7 @@ const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 /// A reader's cache of keyrings (the secrets that decrypt session keys). It also tracks which cached sessions came from
 /// keyrings, so that the oldest can be evicted.
 #[derive(Default)]
-pub(in crate::e2e) struct KeyringCache {
+pub(crate) struct KeyringCache {
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
     /// The ids of the keyrings that could not be opened, each with the monotonic time of the last attempt.
     unopened_keyrings: BTreeMap<[u8; 32], Duration>,
@@ -54,7 +54,7 @@ pub(in crate::e2e) struct KeyringCache {
 impl SealerState {
     /// Counts one decrypted message. Every [`MESSAGES_PER_EVICTION_CHECK`] messages, evicts the oldest sessions if the
     /// session cache exceeds its limits.
-    pub(in crate::e2e) fn count_message_and_evict_sessions(&mut self) {
+    pub(crate) fn count_message_and_evict_sessions(&mut self) {
         let KeyringCache { sessions, messages_opened, has_evicted_sessions, .. } = &mut self.keyring_cache;
         *messages_opened += 1;
         if !messages_opened.is_multiple_of(MESSAGES_PER_EVICTION_CHECK) {
@@ -82,7 +82,7 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
 impl Sealer {
     /// Loads the session of a message by decrypting its ticket (the session key, encrypted with a keyring). Returns the
     /// refusal if that is not possible.
-    pub(in crate::e2e) async fn load_session_from_ticket(
+    pub(crate) async fn load_session_from_ticket(
         &self,
         state: &mut SealerState,
         message: &Received,
@@ -133,12 +133,7 @@ impl Sealer {
 
     /// Loads a message's session from the ticket (the encrypted session key) that the message carries, if its keyring
     /// is cached. Makes no call to a node. Returns whether the session was loaded.
-    pub(in crate::e2e) fn load_carried_ticket(
-        &self,
-        state: &mut SealerState,
-        message: &Received,
-        sealed: &SealedBody,
-    ) -> bool {
+    pub(crate) fn load_carried_ticket(&self, state: &mut SealerState, message: &Received, sealed: &SealedBody) -> bool {
         let id = <[u8; 32]>::try_from(&sealed.keyring_id[..]).ok().filter(|_| !sealed.ticket.is_empty());
         let keyring = id.and_then(|id| state.keyring_cache.keyrings.get(&id).cloned());
         keyring.is_some_and(|keyring| self.load_session(state, message, sealed, (&keyring, &sealed.ticket)).is_ok())
@@ -187,7 +182,7 @@ impl Sealer {
 
     /// Returns a keyring from the cache or from the nodes. Unless `session_id` is empty, also fetches the stored ticket
     /// of that session.
-    pub(in crate::e2e) async fn find_keyring(
+    pub(crate) async fn find_keyring(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -231,10 +226,7 @@ impl Sealer {
 
     /// Verifies a keyring and finds its secret: by deriving it, by decrypting the copy for this device, or among the
     /// secrets that were restored from the key backup.
-    pub(in crate::e2e) async fn unlock_keyring(
-        &self,
-        stored: &StoredKeyring,
-    ) -> Result<Result<Keyring, Refusal>, Error> {
+    pub(crate) async fn unlock_keyring(&self, stored: &StoredKeyring) -> Result<Result<Keyring, Refusal>, Error> {
         let cluster = self.client.cluster_id();
         let Some(locked) = LockedKeyring::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
         let secret = match locked.find_secret(self.client.identity(), cluster, &stored.wraps) {

@@ -12,11 +12,11 @@ use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 use unibus_trust::Roster;
 
-use super::audience::Audience;
 use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::ended::load_ended_keys;
-use crate::e2e::trust::rosters;
+use crate::trust::audience::Audience;
+use crate::trust::ended::load_ended_keys;
+use crate::trust::rosters;
 use crate::{Error, ErrorCode};
 
 /// The maximum number of rooms for which a program caches the keyring that it publishes with. After an eviction, the
@@ -26,7 +26,7 @@ const CACHED_WRITING_KEYRINGS_MAX: usize = 1_024;
 const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
 
 /// The keyring with which this device publishes in one room, after it was stored on the nodes.
-pub(in crate::e2e) struct WritingKeyring {
+pub(crate) struct WritingKeyring {
     pub keyring: Keyring,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
@@ -63,7 +63,7 @@ impl Sealer {
     }
 
     /// Retires a keyring, so that no publisher of this program uses it any more.
-    pub(in crate::e2e) fn retire_writing_keyring(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
+    pub(crate) fn retire_writing_keyring(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
         writer.retire();
         let mut writers = self.shared.writing_keyrings.lock();
         if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, writer)) {
@@ -73,7 +73,7 @@ impl Sealer {
 
     /// Stops this program from publishing with a room's cached keyring, unless that keyring was made for the membership
     /// in `roster`.
-    pub(in crate::e2e) fn retire_keyring_unless_made_for(&self, room: RoomId, roster: Option<&Roster>) {
+    pub(crate) fn retire_keyring_unless_made_for(&self, room: RoomId, roster: Option<&Roster>) {
         if let Some(known) =
             self.cached_writing_keyring(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it)))
         {
@@ -88,7 +88,7 @@ impl Sealer {
 
     /// Retires a keyring if the key store shows that another program of this device has since seen a roster change that
     /// may remove a reader, or the end of a key.
-    pub(in crate::e2e) async fn retire_keyring_if_outdated(
+    pub(crate) async fn retire_keyring_if_outdated(
         &self,
         room: RoomId,
         writer: &Arc<WritingKeyring>,
@@ -104,10 +104,7 @@ impl Sealer {
 
     /// Returns the keyring with which to encrypt the next messages of a room, and stores a new one on the nodes if
     /// needed. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
-    pub(in crate::e2e) async fn current_writing_keyring(
-        &self,
-        room: RoomId,
-    ) -> Result<Option<Arc<WritingKeyring>>, Error> {
+    pub(crate) async fn current_writing_keyring(&self, room: RoomId) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut state = self.state.lock().await;
         if !state.rosters.contains_key(&room) {
             self.read_roster(&mut state, room).await?;
@@ -173,7 +170,7 @@ impl Sealer {
 
     /// Derives this device's keyring for the room and the readers that `terms` describe, and for clients of
     /// `client_level` or newer. Fails if the device belongs to another cluster.
-    pub(in crate::e2e) fn derive_keyring(
+    pub(crate) fn derive_keyring(
         &self,
         room: RoomId,
         terms: KeyringTerms,
@@ -206,7 +203,7 @@ impl Sealer {
 
     /// Stores a keyring on the nodes, with an encrypted copy of its secret for each reader except this device, which
     /// derives the secret.
-    pub(in crate::e2e) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
+    pub(crate) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
         let own = self.client.identity().device_id();
         let wrapper = KeyringWrapper::new(self.client.identity());
         let mut rest = readers;

@@ -6,7 +6,8 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys, device_letter::Content};
+use unibus_proto::v1::device_letter::Content;
+use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys};
 use unibus_trust::Roster;
 
 use super::sessions;
@@ -15,7 +16,7 @@ use crate::e2e::keyrings::giving::KeyringCursor;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::reading::save_inbound_session;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::{Error, ErrorCode};
 
 /// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier
@@ -44,7 +45,7 @@ fn proof_record_name(session_id: &[u8]) -> String {
 
 /// Saves the proof of which device owns a session: the session's certificate and the sender's signed public keys. The
 /// proof is passed on with the session key when the room's history is later shared with a new member.
-pub(in crate::e2e) fn save_ownership_proof(
+pub(crate) fn save_ownership_proof(
     records: &mut Records<'_>,
     session_id: &[u8],
     letter: &DeviceLetter,
@@ -57,7 +58,7 @@ pub(in crate::e2e) fn save_ownership_proof(
 
 /// Records that another member has offered this device the keys of a room's earlier messages. The keys are downloaded
 /// after the device's mailbox has been read.
-pub(in crate::e2e) fn save_history_announcement(records: &mut Records<'_>, history: &RoomHistory) {
+pub(crate) fn save_history_announcement(records: &mut Records<'_>, history: &RoomHistory) {
     let hash = history.keys.as_ref().map(|blob| blob.hash.clone()).unwrap_or_default();
     records.put(&format!("{RECORD_PREFIX}{}", Hex(&hash)), &to_base64(history));
 }
@@ -197,7 +198,7 @@ impl Sealer {
 
     /// Downloads and saves the keys of earlier messages that other members have offered to this device. After a
     /// transient failure, the download is tried again when the device next reads its mailbox.
-    pub(in crate::e2e) async fn download_announced_histories(&self) -> Result<(), Error> {
+    pub(crate) async fn download_announced_histories(&self) -> Result<(), Error> {
         let told = self.read(|records| records.names(RECORD_PREFIX)).await?;
         for place in told {
             let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };

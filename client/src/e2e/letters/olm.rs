@@ -15,7 +15,7 @@ use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, AccountPickle, InboundCreationResult, OlmMessage, PreKeyMessage, SessionConfig};
 
 use super::sessions::OlmSessions;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::{Error, ErrorCode};
 
 /// The number of one-time keys that the nodes should hold for this device. More are made once fewer than
@@ -32,7 +32,7 @@ const USED_KEYS_RECORD_NAME: &str = "used-one-time-keys";
 type PrivateKeys = Map<String, Value>;
 
 /// This device's Olm account, and its read position in the device's mailbox.
-pub(in crate::e2e) struct OlmAccount {
+pub(crate) struct OlmAccount {
     account: Account,
     /// The mailbox sequence of the last letter (device-to-device message) that this device has read.
     pub read: u64,
@@ -44,7 +44,7 @@ pub(in crate::e2e) struct OlmAccount {
 /// A summary of the keys that an account has generated. Comparing two summaries shows whether another program has
 /// generated or published keys in between.
 #[derive(PartialEq, Eq)]
-pub(in crate::e2e) struct KeySummary {
+pub(crate) struct KeySummary {
     next_one_time_id: u64,
     next_fallback_id: u64,
     unpublished: BTreeSet<[u8; 32]>,
@@ -52,7 +52,7 @@ pub(in crate::e2e) struct KeySummary {
 
 /// Selects the Olm session in which a letter to another device is encrypted.
 #[derive(Clone, Copy)]
-pub(in crate::e2e) enum OlmRoute<'a> {
+pub(crate) enum OlmRoute<'a> {
     /// A new session, which starts from this one-time key of the recipient.
     NewSession(&'a [u8]),
     NewestSession,
@@ -69,7 +69,7 @@ impl<'a> OlmRoute<'a> {
 
 /// A letter (a device-to-device message) after its encryption with Olm.
 #[derive(Debug)]
-pub(in crate::e2e) struct SealedLetter {
+pub(crate) struct SealedLetter {
     /// The Olm message type: 0 for a pre-key message, and 1 for a normal one.
     pub kind: u32,
     pub ciphertext: Bytes,
@@ -332,7 +332,7 @@ fn account_for_letters(identity: &Identity) -> Account {
 /// Creates the Olm account that encrypts and decrypts the secrets of keyrings. Its Curve25519 key also serves as its
 /// fallback key, which is never used up. The account for device-to-device messages has no such key, so neither account
 /// can decrypt the other's ciphertexts.
-pub(in crate::e2e) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
+pub(crate) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
     account_from_keys(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
 }
 

@@ -15,16 +15,16 @@ use unibus_proto::v1::SealedBody;
 use unibus_trust::Roster;
 
 use super::history;
-use super::recipients::Recipient;
-use crate::e2e::RoomSealer;
 use crate::e2e::backup::room_keys;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::messages::seen::SessionPlace;
+use crate::e2e::sealer::room::RoomSealer;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::message::outgoing::Outgoing;
+use crate::trust::recipients::Recipient;
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// The maximum number of messages that are encrypted per commit of the key store.
@@ -55,7 +55,7 @@ pub(crate) trait SendWindow: Sync {
 
 /// The cached result of this program's last verification of a room's readers. It is used when session keys are sent to
 /// each reading device directly (in letters).
-pub(in crate::e2e) struct ReadersCheck {
+pub(crate) struct ReadersCheck {
     checked_at: Duration,
     roster_height: u64,
     /// The ids of the devices that may read the room.
@@ -196,7 +196,7 @@ impl Sealer {
 
     /// Returns whether a room's verified settings let publishers store encrypted keys on the nodes (keyrings). Such a
     /// room is not forward secret.
-    pub(in crate::e2e) async fn has_keyrings(&self, room: RoomId) -> bool {
+    pub(crate) async fn has_keyrings(&self, room: RoomId) -> bool {
         self.state.lock().await.rosters.get(&room).is_some_and(Roster::uses_keyrings)
     }
 

@@ -13,16 +13,17 @@ use std::time::Duration;
 use futures::future::{Either, select, try_join_all};
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::RoomId;
-use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason, device_letter::Content};
+use unibus_proto::v1::device_letter::Content;
+use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason};
 use unibus_trust::Roster;
 
 use super::olm::{OlmAccount, OlmRoute};
-use super::recipients::Recipient;
-use crate::e2e::Refusal;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::store::Records;
+use crate::error::refusal::Refusal;
+use crate::key_store::Records;
+use crate::trust::recipients::Recipient;
 use crate::{Error, ErrorCode, Received, Situation};
 
 /// Pause before the same key is requested again.
@@ -68,7 +69,7 @@ struct KeyRequestAnswer {
 
 /// Saves key requests that arrived in letters, for [`Sealer::answer_key_requests`]. Drops malformed requests, and those
 /// above the limit.
-pub(in crate::e2e) fn save_key_requests(
+pub(crate) fn save_key_requests(
     records: &mut Records<'_>,
     requests: Vec<(DeviceName, KeyRequest)>,
 ) -> Result<(), Error> {
@@ -85,7 +86,7 @@ pub(in crate::e2e) fn save_key_requests(
 }
 
 /// Returns whether the key store has unanswered key requests.
-pub(in crate::e2e) fn has_pending_key_requests(records: &Records<'_>) -> Result<bool, Error> {
+pub(crate) fn has_pending_key_requests(records: &Records<'_>) -> Result<bool, Error> {
     Ok(!records.names(RECORD_PREFIX)?.is_empty())
 }
 
@@ -119,7 +120,7 @@ fn load_due_key_requests(records: &Records<'_>, now_ms: u64) -> Result<Vec<(Stri
 impl Sealer {
     /// Returns the refusal for a message whose session key is missing. If this device should have the key and has not
     /// asked recently, also sends a key request to the message's sender.
-    pub(in crate::e2e) async fn request_missing_key(
+    pub(crate) async fn request_missing_key(
         &self,
         state: &SealerState,
         message: &Received,
@@ -146,7 +147,7 @@ impl Sealer {
 
     /// Runs a background step, such as a key request, with a time limit far below the client's, because messages wait
     /// meanwhile. Fails with `OVERLOADED` when the time is up.
-    pub(in crate::e2e) async fn with_short_timeout(
+    pub(crate) async fn with_short_timeout(
         &self,
         letter: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
@@ -172,7 +173,7 @@ impl Sealer {
 
     /// Returns whether this device should have been sent the key of another device's message. That is so if the device
     /// existed and its user was a member when the message was stored, or if the room shares its history.
-    pub(in crate::e2e) fn should_have_key(&self, state: &SealerState, message: &Received) -> bool {
+    pub(crate) fn should_have_key(&self, state: &SealerState, message: &Received) -> bool {
         let own = self.client.identity();
         let is_meant = |roster: &Roster| {
             let was_member = roster.role_and_key_at(own.handle.as_str(), message.roster_sequence()).is_some();
@@ -182,7 +183,7 @@ impl Sealer {
     }
 
     /// Records that a requested key was refused, provided that the refusal comes from the device that was asked.
-    pub(in crate::e2e) fn record_withheld_key(
+    pub(crate) fn record_withheld_key(
         records: &mut Records<'_>,
         from: Option<&DeviceName>,
         answer: &KeyWithheld,
@@ -197,7 +198,7 @@ impl Sealer {
 
     /// Answers a limited number of saved key requests. Errors are only logged, so that neither many requests nor an
     /// unanswerable one keeps this device from publishing or reading.
-    pub(in crate::e2e) async fn answer_key_requests(&self, state: &mut SealerState) {
+    pub(crate) async fn answer_key_requests(&self, state: &mut SealerState) {
         if std::mem::take(&mut state.has_key_requests)
             && let Err(error) = self.answer_due_requests(state).await
         {

@@ -6,7 +6,7 @@ use unibus_proto::id::DeviceId;
 use vodozemac::olm::{OlmMessage, Session, SessionPickle};
 
 use crate::Error;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 
 /// The number of Olm sessions that are kept for each other device, counting from the newest. In addition, up to this
 /// many of the newest Olm sessions that have carried a room's session key are kept.

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::id::{DeviceId, RoomId};
-use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey, device_letter::Content};
+use unibus_proto::v1::device_letter::Content;
+use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey};
 
 use super::olm::{OlmAccount, OlmRoute};
-use super::recipients::Recipient;
 use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
 use crate::e2e::sealer::Sealer;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
+use crate::trust::recipients::Recipient;
 use crate::{Error, ErrorCode};
 
 /// The maximum number of devices that are sent a key in one request. Other publishers wait while a node handles the
@@ -23,7 +24,7 @@ const LETTERS_PER_REQUEST: usize = 32;
 type OneTimeKeys = BTreeMap<DeviceId, Vec<u8>>;
 
 /// The encrypted letters that carry the key of one outbound session, one for each recipient device.
-pub(in crate::e2e) struct KeyLetters {
+pub(crate) struct KeyLetters {
     /// The index of the session's next message at the time when the letters were encrypted.
     next_message_index: u32,
     mail: Vec<OutgoingMail>,
@@ -31,7 +32,7 @@ pub(in crate::e2e) struct KeyLetters {
 
 impl Sealer {
     /// Creates a device-to-device message (a letter) from this device to `to`. The caller fills in the content.
-    pub(in crate::e2e) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
+    pub(crate) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
         let identity = self.client.identity();
         let proof = identity.actor_proof(self.client.cluster_id());
         DeviceLetter {
@@ -80,10 +81,7 @@ impl Sealer {
     }
 
     /// Claims a one-time key of each recipient with which this device has no Olm session yet.
-    pub(in crate::e2e) async fn claim_keys_for_new_sessions(
-        &self,
-        recipients: &[Recipient],
-    ) -> Result<OneTimeKeys, Error> {
+    pub(crate) async fn claim_keys_for_new_sessions(&self, recipients: &[Recipient]) -> Result<OneTimeKeys, Error> {
         let own = self.client.identity().device_id();
         let devices_with_session = self.read(sessions::devices_with_session).await?;
         let is_stranger = |to: &&Recipient| to.device != own && !devices_with_session.contains(&to.device);
@@ -98,7 +96,7 @@ impl Sealer {
 
     /// Encrypts a session's key separately for each recipient device that lacks it, and records that those devices may
     /// have the key from now on.
-    pub(in crate::e2e) fn seal_letters(
+    pub(crate) fn seal_letters(
         &self,
         records: &mut Records<'_>,
         sealing: &mut OutboundSession,
@@ -155,12 +153,7 @@ impl Sealer {
 
     /// Sends the encrypted copies of a session's key to the recipients' mailboxes, and records which of them the nodes
     /// have stored.
-    pub(in crate::e2e) async fn send_letters(
-        &self,
-        room: RoomId,
-        session_id: &[u8],
-        letters: KeyLetters,
-    ) -> Result<(), Error> {
+    pub(crate) async fn send_letters(&self, room: RoomId, session_id: &[u8], letters: KeyLetters) -> Result<(), Error> {
         let mut told = BTreeSet::new();
         for part in letters.mail.chunks(LETTERS_PER_REQUEST) {
             told.extend(part.iter().filter_map(|mail| device_id_text(mail.to.as_ref())));

@@ -12,7 +12,7 @@ use super::sessions;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::{Error, ErrorCode};
 
 /// The interval at which a publisher checks its mailbox for key requests.
@@ -71,7 +71,7 @@ impl Sealer {
     /// Uploads one-time keys, unless another key store of this device has done so. A room with keyrings can have messages
     /// from when it was forward secret, whose keys come in letters. Replicas that share one identity can read it without
     /// one-time keys, and must not keep replacing each other's. Failures are only logged.
-    pub(in crate::e2e) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
+    pub(crate) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
         if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
         }
@@ -104,7 +104,7 @@ impl Sealer {
         Ok(())
     }
 
-    pub(in crate::e2e) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
+    pub(crate) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
         if !state.can_receive_letters && !self.shared.keys.is_for_backup {
             self.publish_one_time_keys(false).await?;
             state.can_receive_letters = true;
@@ -114,7 +114,7 @@ impl Sealer {
 
     /// Uploads one-time keys to replace those that other devices have used up. Set `set_back` if the key store is known
     /// to be rolled back, in order to rebuild the Olm account first.
-    pub(in crate::e2e) async fn publish_one_time_keys(&self, set_back: bool) -> Result<(), Error> {
+    pub(crate) async fn publish_one_time_keys(&self, set_back: bool) -> Result<(), Error> {
         self.store().await?.check_lasting()?;
         let mut evidence = if set_back { RollbackEvidence::NodesHaveLaterMessage } else { RollbackEvidence::None };
         let mut tries = 1;
@@ -247,11 +247,7 @@ impl Sealer {
 
     /// Checks once per room that the stored outbound session is not behind this device's last message on the nodes. If
     /// it is, the key store was rolled back, and the device renews its keys.
-    pub(in crate::e2e) async fn check_session_rollback(
-        &self,
-        state: &mut SealerState,
-        room: RoomId,
-    ) -> Result<(), Error> {
+    pub(crate) async fn check_session_rollback(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         if !state.rollback_checked_rooms.contains(&room) {
             // A room without a session gets a new one, which needs no check.
             let has_session = self.read(|records| OutboundSession::load(records, room)).await?.is_some();
@@ -279,7 +275,7 @@ impl Sealer {
 
     /// Reads the mailbox if that is due, and answers key requests. Failures are only logged, so that they do not keep
     /// this device from publishing.
-    pub(in crate::e2e) async fn serve_key_requests(&self, state: &mut SealerState) {
+    pub(crate) async fn serve_key_requests(&self, state: &mut SealerState) {
         let now = self.client.core.platform.now();
         if state.mailbox_checked_at.is_none_or(|before| now - before >= MAILBOX_CHECK_INTERVAL) {
             state.mailbox_checked_at = Some(now);

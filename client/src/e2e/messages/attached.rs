@@ -15,7 +15,7 @@ const ATTACHED_BYTES_MIN: usize = 2 << 10;
 /// A message body that is ready for Megolm encryption. A short body is plaintext in `inside`. A long body is already
 /// encrypted with a separate key, and is in `attached`.
 #[derive(Default)]
-pub(in crate::e2e) struct SplitBody {
+pub(crate) struct SplitBody {
     /// The plaintext that goes inside the Megolm message. Empty if the body is attached.
     pub inside: Bytes,
     /// The body encrypted with `key`, which travels outside of the Megolm message. Empty if the body is short.
@@ -47,7 +47,7 @@ impl SplitBody {
 
 /// Returns the plaintext body of a message. A short body is part of the decrypted `content`. A long one is decrypted
 /// from `attached` with the key in `content`. Returns `None` if `attached` was altered.
-pub(in crate::e2e) fn open_body(content: &SealedContent, attached: &[u8]) -> Option<Bytes> {
+pub(crate) fn open_body(content: &SealedContent, attached: &[u8]) -> Option<Bytes> {
     if content.attached_key.is_empty() {
         return attached.is_empty().then(|| content.body.clone());
     }

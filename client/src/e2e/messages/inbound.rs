@@ -21,13 +21,13 @@ use super::attached;
 use super::hash::hash_parts;
 use super::run::{self, PairCache};
 use super::seen::{SeenMessages, SessionPlace, ShortHash, Sighting};
-use crate::e2e::Refusal;
+use crate::error::refusal::Refusal;
 
-pub(in crate::e2e) const ALGORITHM: &str = "megolm1";
+pub(crate) const ALGORITHM: &str = "megolm1";
 
 /// The maximum difference between the timestamp of an ephemeral message and this device's clock, in milliseconds. The
 /// clocks of hosts should be closer than this.
-pub(in crate::e2e) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
+pub(crate) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
 /// The largest head of a run that a session keeps. An honest one is far smaller, and a sender must not fill the memory
 /// of readers.
 const CACHED_HEAD_BYTES_MAX: usize = 1 << 10;
@@ -35,7 +35,7 @@ const CACHED_HEAD_BYTES_MAX: usize = 1 << 10;
 /// The key and the state for decrypting the messages that one device has encrypted in one Megolm session. It also
 /// detects replays of those messages.
 #[derive(Serialize, Deserialize)]
-pub(in crate::e2e) struct InboundSession {
+pub(crate) struct InboundSession {
     #[serde(with = "pickled_inbound")]
     session: InboundGroupSession,
     room: [u8; 16],
@@ -66,7 +66,7 @@ pub(in crate::e2e) struct InboundSession {
 
 /// A Megolm message whose signature was verified.
 #[derive(Clone)]
-pub(in crate::e2e) struct Decrypted {
+pub(crate) struct Decrypted {
     index: u32,
     hash: ShortHash,
     content: SealedContent,
@@ -83,7 +83,7 @@ fn decrypt_with(session: &mut InboundGroupSession, ciphertext: &[u8]) -> Result<
 }
 
 /// A copy of an inbound session, with which another thread decrypts messages.
-pub(in crate::e2e) struct SessionCopy(InboundGroupSession);
+pub(crate) struct SessionCopy(InboundGroupSession);
 
 impl SessionCopy {
     /// Decrypts a ciphertext, and returns it with its content. Returns `None` on failure, whose reason the original
@@ -95,7 +95,7 @@ impl SessionCopy {
 }
 
 /// The metadata that the nodes report for a message. It is verified against the encrypted content.
-pub(in crate::e2e) struct ReportedMessage<'a> {
+pub(crate) struct ReportedMessage<'a> {
     pub room: RoomId,
     /// The message's sequence, or `u64::MAX` for an ephemeral message.
     pub sequence: u64,
@@ -387,7 +387,7 @@ fn open_body(content: &SealedContent, sealed: &SealedBody, headers: &[Header], p
 }
 
 /// Decodes the id of a Megolm session, which is its public key, from vodozemac's base64 text.
-pub(in crate::e2e) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
+pub(crate) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
     vodozemac::base64_decode(text).ok()?.try_into().ok()
 }
 
@@ -395,7 +395,7 @@ fn short_hash(ciphertext: &[u8]) -> ShortHash {
     hash_parts(&[ciphertext])[..16].try_into().expect("half of it")
 }
 
-pub(in crate::e2e) fn headers_hash(headers: &[Header]) -> [u8; 32] {
+pub(crate) fn headers_hash(headers: &[Header]) -> [u8; 32] {
     let lengths = headers.iter().map(Message::encoded_len);
     let mut encoded: Vec<u8> = Vec::with_capacity(lengths.map(|it| prost::length_delimiter_len(it) + it).sum());
     for header in headers {
@@ -405,7 +405,7 @@ pub(in crate::e2e) fn headers_hash(headers: &[Header]) -> [u8; 32] {
 }
 
 /// Formats bytes as lower-case hexadecimal digits.
-pub(in crate::e2e) struct Hex<'a>(pub &'a [u8]);
+pub(crate) struct Hex<'a>(pub &'a [u8]);
 
 impl std::fmt::Display for Hex<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

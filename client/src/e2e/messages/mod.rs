@@ -1,11 +1,11 @@
 //! Encrypts, decrypts and verifies messages, however the keys of their Megolm sessions travel.
 
-pub(super) mod ahead;
-pub(super) mod attached;
+pub(crate) mod ahead;
+pub(crate) mod attached;
 mod hash;
-pub(super) mod inbound;
-pub(super) mod outbound;
-pub(super) mod reading;
+pub(crate) mod inbound;
+pub(crate) mod outbound;
+pub(crate) mod reading;
 pub(crate) mod run;
-pub(super) mod seen;
-pub(super) mod signed;
+pub(crate) mod seen;
+pub(crate) mod signed;

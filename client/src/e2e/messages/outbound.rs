@@ -17,7 +17,7 @@ use super::hash::hash_parts;
 use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
 use super::seen::SessionPlace;
 use crate::Error;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 
 /// The number of messages after which an encryption session is replaced. In a large room the limit is instead
 /// [`MESSAGES_PER_DEVICE`] times the number of devices that have the key. The cost per message of distributing new keys
@@ -29,7 +29,7 @@ const SESSION_AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
 /// The record of which devices were given the key of one of this device's encryption sessions. It is kept after the
 /// session ends, because a device that the key did not reach may ask for it later.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(in crate::e2e) struct KeyRecipients {
+pub(crate) struct KeyRecipients {
     /// The session's signed `SessionCert`, encoded.
     cert: Vec<u8>,
     /// The devices in whose mailboxes the session's key was stored, each with the index of the first message that it
@@ -72,7 +72,7 @@ impl KeyRecipients {
 
 /// The outbound session with which this device seals the messages of a room.
 #[derive(Serialize, Deserialize)]
-pub(in crate::e2e) struct OutboundSession {
+pub(crate) struct OutboundSession {
     #[serde(with = "pickled_group")]
     session: GroupSession,
     /// The cached, decoded id of `session`, which every message carries.

@@ -9,19 +9,18 @@ use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::state::PROOF_HEADER;
 use unibus_proto::v1::delivery::Entry;
-use unibus_proto::v1::{
-    DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey, device_letter::Content,
-};
+use unibus_proto::v1::device_letter::Content;
+use unibus_proto::v1::{DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey};
 use unibus_trust::Roster;
 
 use super::inbound::{Hex, InboundSession, ReportedMessage};
-use crate::e2e::Refusal;
 use crate::e2e::backup::room_keys;
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::letters::{history, questions};
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::e2e::state::firings;
-use crate::e2e::store::Records;
+use crate::error::refusal::Refusal;
+use crate::key_store::Records;
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.
@@ -31,7 +30,7 @@ const CLOCK_SKEW_MAX_MS: u64 = 2_000;
 const KEY_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A cached failure to find a session's key. The key is missing, or decrypts only later messages.
-pub(in crate::e2e) struct MissingKey {
+pub(crate) struct MissingKey {
     /// Time of the last attempt to find the key.
     looked_up_at: Duration,
     /// True if this device should have been sent the key of the message for which the lookup failed.
@@ -53,7 +52,7 @@ pub struct Opened {
 impl Sealer {
     /// Reads and processes the device-to-device messages (letters) in this device's mailbox, which carry keys and key
     /// requests. Returns whether there were any.
-    pub(in crate::e2e) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
+    pub(crate) async fn read_letters(&self, state: &mut SealerState) -> Result<bool, Error> {
         let look = |records: &Records<'_>| {
             state.has_key_requests = questions::has_pending_key_requests(records)?;
             Ok(OlmAccount::load(records, self.client.identity())?.read)
@@ -407,7 +406,7 @@ impl Sealer {
 ///
 /// The device id is included because any member can claim another member's session id. The id of the message's keyring
 /// is left out, because a node could otherwise replay a message by removing that id.
-pub(in crate::e2e) fn session_cache_key(message: &Received, sealed: &SealedBody) -> Vec<u8> {
+pub(crate) fn session_cache_key(message: &Received, sealed: &SealedBody) -> Vec<u8> {
     [&sealed.session_id[..], &message.device.0].concat()
 }
 
@@ -427,7 +426,7 @@ fn session_record_name(records: &Records<'_>, session_id: &[u8], device: &[u8]) 
 /// Saves an inbound session if it is new, or decrypts earlier messages than the saved one. Returns whether the first
 /// record of its id has changed. A different key under the same session id does not replace the key that its owner has
 /// sent.
-pub(in crate::e2e) fn save_inbound_session(
+pub(crate) fn save_inbound_session(
     records: &mut Records<'_>,
     session_id: &[u8],
     opening: InboundSession,
@@ -447,7 +446,7 @@ pub(in crate::e2e) fn save_inbound_session(
 impl SealerState {
     /// Records that the entry at `sequence` was read. This extends the room's range of entries read without a gap, or
     /// starts a new range after a gap.
-    pub(in crate::e2e) fn extend_read_range(&mut self, room: RoomId, sequence: u64) {
+    pub(crate) fn extend_read_range(&mut self, room: RoomId, sequence: u64) {
         self.read_ranges.insert(room, (self.read_range_start(room, sequence), sequence));
     }
 

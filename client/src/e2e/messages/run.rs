@@ -10,7 +10,7 @@ use super::inbound::headers_hash;
 use crate::Message;
 
 /// The smallest run. A message alone gains nothing from a head.
-pub(in crate::e2e) const RUN_MESSAGES_MIN: usize = 2;
+pub(crate) const RUN_MESSAGES_MIN: usize = 2;
 /// The largest run. The signature is then a small part of the work, and each doubling adds 32 bytes to every message.
 pub(crate) const RUN_MESSAGES_MAX: usize = 32;
 /// Bodies are padded to a multiple of this many bytes, so that they show no more of their length than under Megolm.
@@ -61,7 +61,7 @@ pub fn open_run_message(run: &Run, sealed: &SealedBody, headers: &[Header]) -> O
 }
 
 /// Like [`open_run_message`], and faster if `pairs` was last used for a neighbour of the message.
-pub(in crate::e2e) fn open_with_cache(
+pub(crate) fn open_with_cache(
     run: &Run,
     sealed: &SealedBody,
     headers: &[Header],
@@ -114,7 +114,7 @@ impl Tree {
 ///
 /// An entry is used only for the same 64 bytes, so no earlier message, true or false, can change a result.
 #[derive(Default)]
-pub(in crate::e2e) struct PairCache(Vec<([Hash; 2], Hash)>);
+pub(crate) struct PairCache(Vec<([Hash; 2], Hash)>);
 
 impl PairCache {
     fn hash(&mut self, step: usize, pair: [Hash; 2]) -> Hash {

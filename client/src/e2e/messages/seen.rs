@@ -5,10 +5,10 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 
-use crate::e2e::Refusal;
+use crate::error::refusal::Refusal;
 
 /// The first half of the SHA-256 of a Megolm message.
-pub(in crate::e2e) type ShortHash = [u8; 16];
+pub(crate) type ShortHash = [u8; 16];
 
 /// Names a message within its Megolm session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,7 +21,7 @@ pub(crate) struct SessionPlace {
 
 /// One delivery of a message.
 #[derive(Clone, Copy)]
-pub(in crate::e2e) struct Sighting {
+pub(crate) struct Sighting {
     pub place: SessionPlace,
     pub megolm_hash: ShortHash,
     pub sequence: u64,
@@ -31,7 +31,7 @@ pub(in crate::e2e) struct Sighting {
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(in crate::e2e) struct SeenMessages {
+pub(crate) struct SeenMessages {
     /// For the index of each message outside of a run: its sequence and its hash.
     singles: BTreeMap<u32, (u64, ShortHash)>,
     /// The hash of each run's head, by its index. Runs occur under keyrings, whose sessions are never saved.

@@ -12,14 +12,13 @@ use unibus_trust::{Roster, verify_message};
 
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
 use super::reading::Opened;
-use crate::Reason;
-use crate::e2e::Refusal;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
-use crate::{Error, ErrorCode, Received};
+use crate::error::refusal::Refusal;
+use crate::{Error, ErrorCode, Reason, Received};
 
 /// The name prefix of the key store's records that remember which signed room each subject belongs to.
-pub(in crate::e2e) const RECORD_PREFIX: &str = "signed/";
+pub(crate) const RECORD_PREFIX: &str = "signed/";
 /// The maximum number of publisher runs (series of messages that one publisher has numbered) that a reader remembers to
 /// detect replays. The oldest run is forgotten first.
 const PUBLISHER_RUNS_MAX: usize = 1_024;
@@ -28,7 +27,7 @@ const PUBLISHER_RUNS_MAX: usize = 1_024;
 const REPLAY_WINDOW_MESSAGES: usize = 256;
 
 /// Returns the name of the key store's record that remembers which signed room `subject` belongs to.
-pub(in crate::e2e) fn signed_pin_record_name(subject: &str) -> String {
+pub(crate) fn signed_pin_record_name(subject: &str) -> String {
     format!("{RECORD_PREFIX}{subject}")
 }
 
@@ -36,7 +35,7 @@ type PublisherRunId = (RoomId, DeviceId, u64);
 
 /// The signed rooms that a reader has verified, and the messages that it has seen there.
 #[derive(Default)]
-pub(in crate::e2e) struct SignedRooms {
+pub(crate) struct SignedRooms {
     pub subjects: BTreeMap<String, RoomId>,
     /// The sequences of the newest messages of each publisher instance (a run). The inner map's key is the counter that
     /// the publisher has signed with the message.
@@ -85,7 +84,7 @@ impl Sealer {
     /// Checks room `id` against the signed room that this device remembers under `subject`, if any. Fails if the nodes
     /// report a different or an unsigned room, unless an admin has replaced the remembered one. `is_signed` is what the
     /// nodes claim about room `id`. Returns whether the device already remembers room `id`.
-    pub(in crate::e2e) async fn check_signed_room_pin(
+    pub(crate) async fn check_signed_room_pin(
         &self,
         state: &mut SealerState,
         subject: &Subject,
@@ -131,11 +130,7 @@ impl Sealer {
 
     /// Verifies the signature of a message in a signed plaintext room. Removes the signature header from a valid
     /// message, and the body from an invalid one.
-    pub(in crate::e2e) async fn open_signed(
-        &self,
-        state: &mut SealerState,
-        mut message: Received,
-    ) -> Result<Opened, Error> {
+    pub(crate) async fn open_signed(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
         if firings::is_firing(&message) {
             return self.open_firing(state, message).await;
         }

@@ -13,7 +13,7 @@ use unibus_proto::v1::StateContent;
 
 use crate::Error;
 use crate::e2e::sealer::Sealer;
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 
 /// The minimum time between two saves of the revisions with which this device detects a rollback of key-value entries.
 /// Each save costs an fsync of the key store.

@@ -14,17 +14,17 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
 use unibus_trust::{Roster, verify_bundle};
 
-use crate::e2e::Refusal;
 use crate::e2e::keyrings::giving::SharedState;
 use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::trust::rosters;
+use crate::error::refusal::Refusal;
 use crate::transport::platform::random;
+use crate::trust::rosters;
 use crate::{Error, ErrorCode};
 
 /// A verified key, lock or schedule: its plaintext body, and the user key of its author.
-pub(in crate::e2e) struct VerifiedEntry {
+pub(crate) struct VerifiedEntry {
     /// The fingerprint of the user key that vouches for the signing device.
     pub fingerprint: [u8; 32],
     /// The body, decrypted.
@@ -259,7 +259,7 @@ impl Sealer {
     /// Verifies and decrypts a key-value entry, lock or schedule. The device that the nodes name as its author must
     /// have signed the entry. That device's user must have had the right to publish, as of the membership event that
     /// the entry names.
-    pub(in crate::e2e) async fn open_entry(
+    pub(crate) async fn open_entry(
         &self,
         state: &mut SealerState,
         room: RoomId,

@@ -10,9 +10,9 @@ use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEAD
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind, StateTerms};
 
-use crate::e2e::Refusal;
 use crate::e2e::messages::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
+use crate::error::refusal::Refusal;
 use crate::{Error, Position, Received};
 
 /// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
@@ -26,7 +26,7 @@ type Occurrence = ([u8; 16], u64);
 
 /// The occurrences of schedules that a reader has seen, with their positions, in order to detect replays.
 #[derive(Default)]
-pub(in crate::e2e) struct SeenFirings {
+pub(crate) struct SeenFirings {
     stored_at: BTreeMap<Occurrence, Position>,
     occurrences_oldest_first: VecDeque<Occurrence>,
 }
@@ -53,7 +53,7 @@ impl SeenFirings {
 }
 
 /// True if a message claims to come from a signed schedule.
-pub(in crate::e2e) fn is_firing(message: &Received) -> bool {
+pub(crate) fn is_firing(message: &Received) -> bool {
     message.headers.last().is_some_and(|header| header.name == PROOF_HEADER)
 }
 
@@ -110,11 +110,7 @@ fn check_due_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, R
 impl Sealer {
     /// Verifies and decrypts a message that a schedule has published. Removes the header with the schedule's signature
     /// from a valid message, and the body from an invalid one.
-    pub(in crate::e2e) async fn open_firing(
-        &self,
-        state: &mut SealerState,
-        mut message: Received,
-    ) -> Result<Opened, Error> {
+    pub(crate) async fn open_firing(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
         state.extend_read_range(message.room_id, message.sequence.0);
         let opened = self.verify_firing(state, &message).await?;
         if opened.is_ok() {

@@ -1,5 +1,5 @@
 //! Encrypts and verifies the keys, locks and schedules of a room.
 
-pub(super) mod bases;
-pub(super) mod entries;
-pub(super) mod firings;
+pub(crate) mod bases;
+pub(crate) mod entries;
+pub(crate) mod firings;

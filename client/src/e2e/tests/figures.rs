@@ -4,10 +4,9 @@
 //! `cargo test --release --workspace --locked --lib figures -- --ignored --nocapture`
 #![allow(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
-use std::fmt;
 use std::hint::black_box;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fmt, thread};
 
 use bytes::Bytes;
 use unibus_proto::v1::SealedBody;

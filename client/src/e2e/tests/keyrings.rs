@@ -11,9 +11,9 @@ use crate::e2e::Refusal;
 use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::store::KeyStore;
-use crate::e2e::trust::acquaintance::VerifiedDevices;
+use crate::key_store::KeyStore;
 use crate::transport::platform::test_platform;
+use crate::trust::acquaintance::VerifiedDevices;
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();

@@ -4,14 +4,14 @@ use std::path::Path;
 
 use unibus_proto::files::Identity;
 use unibus_proto::id::ClusterId;
+use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{
     DeviceBundle, DeviceLetter, Mail, OneTimeKey, PublishKeysRequest, PublishKeysResponse, SessionKey,
-    device_letter::Content,
 };
 
 use super::identity;
 use crate::e2e::letters::olm::{OlmAccount, OlmRoute, SealedLetter};
-use crate::e2e::store::{Records, Store};
+use crate::key_store::{Records, Store};
 use crate::transport::platform::test_platform;
 use crate::{ErrorCode, Situation};
 

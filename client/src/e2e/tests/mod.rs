@@ -54,10 +54,10 @@ use unibus_proto::v1::*;
 use unibus_trust::Roster;
 
 use super::Refusal;
-use super::messages::attached::SplitBody;
-use super::messages::inbound::{InboundSession, ReportedMessage};
-use super::messages::outbound::OutboundSession;
-use super::messages::seen::SessionPlace;
+use crate::e2e::messages::attached::SplitBody;
+use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
+use crate::e2e::messages::outbound::OutboundSession;
+use crate::e2e::messages::seen::SessionPlace;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const ROOM: RoomId = RoomId([1; 16]);

@@ -6,9 +6,10 @@ use serde::Deserialize;
 use unibus_proto::v1::{Header, Run, RunPlace, SealedBody, SealedContent};
 
 use super::{Message, NOW, ROOM, Scene};
+use crate::e2e::Refusal;
 use crate::e2e::messages::inbound::headers_hash;
 use crate::e2e::messages::run::{PairCache, RUN_MESSAGES_MAX, open_run_message, open_with_cache, seal_run_messages};
-use crate::e2e::{Refusal, SessionPlace};
+use crate::e2e::messages::seen::SessionPlace;
 
 const KEY: [u8; 32] = [9; 32];
 const FIRST_SEQUENCE: u64 = 10;

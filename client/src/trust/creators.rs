@@ -10,11 +10,10 @@ use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 use unibus_proto::warning::WarningCode;
 use unibus_trust::Roster;
 
-use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::store::Store;
+use crate::key_store::Store;
 use crate::rpc::spare_admin::is_agent_answer_room;
-use crate::{Error, ErrorCode, RoomCreation};
+use crate::{Error, ErrorCode, Reason, RoomCreation};
 
 impl Sealer {
     /// Fails if a room's creator is not certified as this device requires, or if the nodes' `reported` policy drops the
@@ -43,7 +42,7 @@ impl Sealer {
         }
     }
 
-    pub(in crate::e2e) fn is_person(&self) -> bool {
+    pub(crate) fn is_person(&self) -> bool {
         self.client.identity().kind == DeviceKind::Person
     }
 
@@ -99,7 +98,7 @@ impl Sealer {
 
     /// Fails if a room's membership history (`roster`) begins with another creation event than the one that this
     /// program has accepted. The room id alone proves nothing, because anybody can sign a creation event for any id.
-    pub(in crate::e2e) fn check_accepted_creation(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
+    pub(crate) fn check_accepted_creation(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         match self.shared.accepted_creations.lock().get(&id) {
             Some(accepted) if roster.creation() != Some(accepted.hash) => {
                 Err(node_lie_error(&accepted.subject, "is shown with two different creations"))

@@ -39,7 +39,7 @@ struct HexHash(#[serde(with = "hex")] [u8; 32]);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(in crate::e2e) struct PinnedRoom {
+pub(crate) struct PinnedRoom {
     subject: String,
     #[serde(with = "hex")]
     id: [u8; 16],
@@ -247,34 +247,34 @@ impl Trust {
     }
 
     /// Returns a trust file for `cluster` that has the rules of this one, but no pins of rooms or users.
-    pub(in crate::e2e) fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
+    pub(crate) fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self.without_pins() }
     }
 
     /// Adds a room to this trust file, with the hashes that identify its membership history (`roster`).
-    pub(in crate::e2e) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
+    pub(crate) fn pin_room(&mut self, id: RoomId, roster: &Roster) {
         let hashes = (roster.creation().unwrap_or_default(), roster.anchor().unwrap_or_default());
         self.insert(PinnedRoom::new(roster.subject(), id, hashes, roster.lineage()).signed(roster.policy().sign));
     }
 
     /// All pinned rooms.
-    pub(in crate::e2e) fn rooms(&self) -> impl Iterator<Item = &PinnedRoom> {
+    pub(crate) fn rooms(&self) -> impl Iterator<Item = &PinnedRoom> {
         self.rooms.values()
     }
 
     /// Returns whether this trust file lists any room, even a different one, under the subject of `room`.
-    pub(in crate::e2e) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
+    pub(crate) fn has_subject_of(&self, room: &PinnedRoom) -> bool {
         self.subjects.contains_key(&room.subject)
     }
 
     /// Adds a pinned room to this trust file, under both its id and its subject.
-    pub(in crate::e2e) fn insert(&mut self, room: PinnedRoom) {
+    pub(crate) fn insert(&mut self, room: PinnedRoom) {
         self.subjects.insert(room.subject.clone(), room.id());
         self.rooms.insert(room.id(), room);
     }
 
     /// Pins a user's key and device list.
-    pub(in crate::e2e) fn pin_user(&mut self, devices: &VerifiedDevices) {
+    pub(crate) fn pin_user(&mut self, devices: &VerifiedDevices) {
         let pinned = PinnedUser {
             fingerprint: HexHash(devices.fingerprint),
             list_version: devices.version,
@@ -284,18 +284,18 @@ impl Trust {
     }
 
     /// The pinned room of a subject.
-    pub(in crate::e2e) fn room(&self, subject: &Subject) -> Option<&PinnedRoom> {
+    pub(crate) fn room(&self, subject: &Subject) -> Option<&PinnedRoom> {
         self.rooms.get(self.subjects.get(subject.as_str())?)
     }
 
     /// Returns the key and the device list that this file pins for a user.
-    pub(in crate::e2e) fn user(&self, user: &Handle) -> Option<Acquaintance> {
+    pub(crate) fn user(&self, user: &Handle) -> Option<Acquaintance> {
         let pinned = self.users.get(user.as_str())?;
         Some(Acquaintance::from_pinned_values(pinned.fingerprint.0, pinned.list_version, pinned.list_hash.0))
     }
 
     /// Fails if this file pins a cluster other than `found`.
-    pub(in crate::e2e) fn check_cluster(&self, found: ClusterId) -> Result<(), Error> {
+    pub(crate) fn check_cluster(&self, found: ClusterId) -> Result<(), Error> {
         match self.cluster.filter(|expected| *expected != found) {
             Some(expected) => Err(contradiction_error(
                 "trust file",
@@ -306,24 +306,19 @@ impl Trust {
     }
 
     /// Returns whether a rule of this file requires encryption for `subject`.
-    pub(in crate::e2e) fn requires_encryption(&self, subject: &Subject) -> bool {
+    pub(crate) fn requires_encryption(&self, subject: &Subject) -> bool {
         self.rules.iter().any(|(filter, _)| filter.matches(subject))
     }
 
     /// Returns whether a rule of this file allows the user key with the fingerprint `creator` to create a room for
     /// `subject`.
-    pub(in crate::e2e) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
+    pub(crate) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
         self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&HexHash(creator)))
     }
 
     /// Fails if a room breaks a rule of this file about encryption or creators. `roster` is `None` if the nodes report
     /// the room as plaintext.
-    pub(in crate::e2e) fn check_rules(
-        &self,
-        subject: &Subject,
-        id: RoomId,
-        roster: Option<&Roster>,
-    ) -> Result<(), Error> {
+    pub(crate) fn check_rules(&self, subject: &Subject, id: RoomId, roster: Option<&Roster>) -> Result<(), Error> {
         for (filter, creators) in self.rules.iter().filter(|(filter, _)| filter.matches(subject)) {
             let filter = filter.as_str();
             let Some(roster) = roster else {
@@ -341,12 +336,7 @@ impl Trust {
     }
 
     /// Refuses to create a room that this file would then refuse to use. `creator` is the fingerprint of a user key.
-    pub(in crate::e2e) fn check_new_room(
-        &self,
-        subject: &Subject,
-        policy: RoomPolicy,
-        creator: [u8; 32],
-    ) -> Result<(), Error> {
+    pub(crate) fn check_new_room(&self, subject: &Subject, policy: RoomPolicy, creator: [u8; 32]) -> Result<(), Error> {
         let creator = HexHash(creator);
         let is_allowed = |creators: &[HexHash]| policy.encrypt && (creators.is_empty() || creators.contains(&creator));
         let succeeds =
@@ -370,7 +360,7 @@ impl Trust {
     }
 
     /// Fails if a room's membership history (`roster`) contradicts what this trust file records about the room.
-    pub(in crate::e2e) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
+    pub(crate) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
         if roster.creation() != Some(pinned.creation.0) {
             return Err(contradiction_error(
@@ -406,7 +396,7 @@ impl Trust {
 
     /// Creates the error for a subject under which the nodes report a different room than the trust file does, with no
     /// proof that an admin of the trusted room has replaced it.
-    pub(in crate::e2e) fn redirected_error(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
+    pub(crate) fn redirected_error(pinned: &PinnedRoom, id: RoomId, is_encrypted: bool) -> Error {
         let kind = if is_encrypted { "encrypted" } else { "plaintext" };
         let (pinned_kind, article) = if pinned.signed { ("signed", "a") } else { ("encrypted", "an") };
         let what = format!(

@@ -23,11 +23,10 @@ use super::ended::load_ended_keys;
 use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
 use super::trail::{PinTrail, is_in_lost_period};
-use crate::Reason;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::store::Records;
-use crate::{Error, ErrorCode};
+use crate::key_store::Records;
+use crate::{Error, ErrorCode, Reason};
 
 /// A room's roster that lacks changes that this device has seen, as after a restore from a backup.
 #[derive(Clone, Debug)]
@@ -75,7 +74,7 @@ impl Sealer {
     }
 
     /// Brings a room's roster in `state` up to date.
-    pub(in crate::e2e) async fn read_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
+    pub(crate) async fn read_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         self.read_roster_from_page(state, room, None).await
     }
 
@@ -84,7 +83,7 @@ impl Sealer {
     ///
     /// A new roster is put into `state` only after it is checked. Otherwise a node could plant an unchecked first page
     /// there by failing the request for the second page.
-    pub(in crate::e2e) async fn read_roster_from_page(
+    pub(crate) async fn read_roster_from_page(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -101,7 +100,7 @@ impl Sealer {
 
     /// Fetches the events that follow `roster`, and applies them. If the cluster was restored meanwhile, reads the
     /// whole roster again, and replaces `roster` only once that has succeeded.
-    pub(in crate::e2e) async fn fetch_and_apply_events(
+    pub(crate) async fn fetch_and_apply_events(
         &self,
         room: RoomId,
         roster: &mut Roster,
@@ -151,7 +150,7 @@ impl Sealer {
     /// Checks a room's membership history (roster) against what the trust file and the key store remember, updates the
     /// key store, and puts the roster into `state`. It checks `new` if given, and otherwise the roster that `state` has
     /// already. After an error, `state` has no roster of the room.
-    pub(in crate::e2e) async fn check_roster(
+    pub(crate) async fn check_roster(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -194,7 +193,7 @@ impl Sealer {
 
     /// Returns whether a restore of the cluster has lost a whole room. That is so if, according to a signed notice of
     /// the restore, the room was created after the backup, and this device has not seen the room since the restore.
-    pub(in crate::e2e) async fn is_room_lost_in_restore(&self, room: RoomId) -> Result<bool, Error> {
+    pub(crate) async fn is_room_lost_in_restore(&self, room: RoomId) -> Result<bool, Error> {
         let seen = self.read(|records| RosterPins::load(records, room)).await?;
         let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
         let mut notices = self.client.fetch_verified_restore_notices().await?;
@@ -204,7 +203,7 @@ impl Sealer {
 
     /// Fails if a room's membership history begins with a different creation event than the one that this device
     /// remembers.
-    pub(in crate::e2e) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
+    pub(crate) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
         self.read(|records| RosterPins::load(records, room)).await?.check_creation(room, roster)
     }
 
@@ -247,11 +246,11 @@ impl Sealer {
 impl SealerState {
     /// Returns whether a room's membership history has a new event that may have taken a right away (an anchor), and
     /// that was not compared with the key store yet.
-    pub(in crate::e2e) fn has_new_anchor(&self, room: RoomId) -> bool {
+    pub(crate) fn has_new_anchor(&self, room: RoomId) -> bool {
         self.rosters.get(&room).and_then(Roster::anchor) != self.compared_anchors.get(&room).copied()
     }
 
-    pub(in crate::e2e) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
+    pub(crate) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
         self.reader_checks.remove(&room);
         self.compared_anchors.remove(&room);
         self.rosters.remove(&room)
@@ -333,7 +332,7 @@ impl RosterPins {
 
 /// Remembers the membership history of a room that this device has just created. If another program of the device has
 /// recorded the room already, only checks that the creation event is the same.
-pub(in crate::e2e) fn pin_created_roster(
+pub(crate) fn pin_created_roster(
     records: &mut Records<'_>,
     room: RoomId,
     roster: &mut Roster,
@@ -348,7 +347,7 @@ pub(in crate::e2e) fn pin_created_roster(
 
 /// Records in the key store which memberships have ended according to a roster, in addition to those that are recorded
 /// already.
-pub(in crate::e2e) fn save_ended_memberships(
+pub(crate) fn save_ended_memberships(
     records: &mut Records<'_>,
     room: RoomId,
     roster: &mut Roster,
@@ -360,7 +359,7 @@ pub(in crate::e2e) fn save_ended_memberships(
 
 /// Deletes what the key store remembers about a removed room's membership history. The record of which members were
 /// removed stays, because a restore may bring the room back.
-pub(in crate::e2e) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId) {
+pub(crate) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId) {
     records.remove(&creation_record_name(room));
     records.remove(&anchor_record_name(room));
     records.remove(&lineage_record_name(room));
@@ -369,28 +368,20 @@ pub(in crate::e2e) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId
 
 /// Loads a room's pinned anchor: the hash of the newest roster event that this device has seen and that may have taken
 /// a right away.
-pub(in crate::e2e) fn load_anchor(records: &Records<'_>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
+pub(crate) fn load_anchor(records: &Records<'_>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
     records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
 }
 
 /// Returns whether `roster` is outdated: the key store knows of a membership change that `roster` lacks, or of the
 /// removal of a member to whom `roster` would still give keys.
-pub(in crate::e2e) fn is_roster_behind_pins(
-    records: &Records<'_>,
-    room: RoomId,
-    roster: &Roster,
-) -> Result<bool, Error> {
+pub(crate) fn is_roster_behind_pins(records: &Records<'_>, room: RoomId, roster: &Roster) -> Result<bool, Error> {
     let seen = RosterPins::load(records, room)?;
     Ok(seen.is_ahead_of(roster) || roster.has_reader_among(&seen.ended))
 }
 
 /// Loads what the key store remembers about a room, as an entry for a trust file. Returns `None` if the store lacks the
 /// hash of the room's creation, or of its newest event that may have taken a right away.
-pub(in crate::e2e) fn load_room_pin(
-    records: &Records<'_>,
-    subject: &str,
-    room: RoomId,
-) -> Result<Option<PinnedRoom>, Error> {
+pub(crate) fn load_room_pin(records: &Records<'_>, subject: &str, room: RoomId) -> Result<Option<PinnedRoom>, Error> {
     let RosterPins { creation: Some(creation), anchor: Some(anchor), lineage, .. } = RosterPins::load(records, room)?
     else {
         return Ok(None);
@@ -399,7 +390,7 @@ pub(in crate::e2e) fn load_room_pin(
 }
 
 /// Loads a room's creation time and admins, as this device last saw them.
-pub(in crate::e2e) fn load_lineage(records: &Records<'_>, room: RoomId) -> Result<Option<Lineage>, Error> {
+pub(crate) fn load_lineage(records: &Records<'_>, room: RoomId) -> Result<Option<Lineage>, Error> {
     records.get::<Option<Lineage>>(&lineage_record_name(room)).map(Option::flatten)
 }
 

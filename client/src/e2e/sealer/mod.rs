@@ -1,6 +1,8 @@
 //! The type [`Sealer`], which encrypts and decrypts for one device, and its state in memory: verified rosters, pins and
 //! sessions.
 
+pub(super) mod room;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -15,50 +17,50 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 use unibus_trust::Roster;
 
-use super::messages::inbound::InboundSession;
-use super::store::{KeyStore, Records, Store};
-use super::trust::people::GuestCache;
-use super::{Refusal, Trust};
+use crate::e2e::keyrings::tickets::KeyringCache;
+use crate::e2e::keyrings::writer::WritingKeyring;
+use crate::e2e::letters::publishing::ReadersCheck;
+use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::messages::reading::MissingKey;
+use crate::e2e::messages::signed::{SignedRooms, signed_pin_record_name};
+use crate::e2e::state::firings::SeenFirings;
+use crate::error::refusal::Refusal;
+use crate::key_store::{KeyStore, Records, Store};
+use crate::trust::audience::Audience;
+use crate::trust::file::Trust;
+use crate::trust::people::GuestCache;
 use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
-
-use super::keyrings::audience::Audience;
-use super::keyrings::tickets::KeyringCache;
-use super::keyrings::writer::WritingKeyring;
-use super::letters::publishing::ReadersCheck;
-use super::messages::reading::MissingKey;
-use super::messages::signed::{SignedRooms, signed_pin_record_name};
-use super::state::firings::SeenFirings;
 
 /// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
 /// to trust. Any number of sealers of a device may run at once, even in different programs.
 pub struct Sealer {
-    pub(super) client: Client,
-    pub(super) shared: Arc<SharedByForks>,
-    pub(super) state: Arc<Mutex<SealerState>>,
+    pub(crate) client: Client,
+    pub(crate) shared: Arc<SharedByForks>,
+    pub(crate) state: Arc<Mutex<SealerState>>,
 }
 
 /// The encryption state that all readers and publishers of this program share. Each of them has a sealer of its own,
 /// made with [`Sealer::fork`].
-pub(super) struct SharedByForks {
-    pub(super) keys: KeyStore,
-    pub(super) trust: Trust,
-    pub(super) store: OnceLock<Store>,
+pub(crate) struct SharedByForks {
+    pub(crate) keys: KeyStore,
+    pub(crate) trust: Trust,
+    pub(crate) store: OnceLock<Store>,
     /// The stored keyring with which this device writes in each room.
-    pub(super) writing_keyrings: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
+    pub(crate) writing_keyrings: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
     /// The verified creation events of the rooms whose creators have passed [the check](Sealer::check_creator) of their
     /// right to create the room.
-    pub(super) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
-    pub(super) certified_guest_cache: parking_lot::Mutex<GuestCache>,
+    pub(crate) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
+    pub(crate) certified_guest_cache: parking_lot::Mutex<GuestCache>,
     /// The highest history number that the nodes have reported to this program with a room's membership. The number
     /// changes with each restore of the cluster from a backup.
-    pub(super) history: AtomicU64,
+    pub(crate) history: AtomicU64,
     /// The number of times that this program has updated the key store's record of any room's membership history.
-    pub(super) roster_save_count: AtomicU64,
+    pub(crate) roster_save_count: AtomicU64,
 }
 
 /// The use for which a room is looked up, which determines the checks and the keys that are needed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LookupPurpose {
+pub(crate) enum LookupPurpose {
     Read,
     Publish,
     /// The room is looked up in order to read or write its key-value entries, locks and schedules.
@@ -66,50 +68,50 @@ pub(super) enum LookupPurpose {
 }
 
 #[derive(Default)]
-pub(super) struct SealerState {
+pub(crate) struct SealerState {
     /// True once the nodes hold one-time keys from this key store, so that other devices can send it session keys.
-    pub(super) can_receive_letters: bool,
+    pub(crate) can_receive_letters: bool,
     /// True once this sealer has made its one attempt to publish one-time keys for rooms with keyrings.
-    pub(super) has_offered_keys: bool,
+    pub(crate) has_offered_keys: bool,
     /// The last time at which the mailbox was found empty, by a node's clock, in milliseconds since the Unix epoch.
-    pub(super) letters_read_ms: u64,
+    pub(crate) letters_read_ms: u64,
     /// For each subject, the id of the encrypted room that this device has verified and remembers under it.
-    pub(super) rooms: BTreeMap<String, RoomId>,
-    pub(super) signed: SignedRooms,
+    pub(crate) rooms: BTreeMap<String, RoomId>,
+    pub(crate) signed: SignedRooms,
     /// The verified rosters, which agree with everything that this device has seen before.
-    pub(super) rosters: BTreeMap<RoomId, Roster>,
+    pub(crate) rosters: BTreeMap<RoomId, Roster>,
     /// For each room, the hash of the newest membership event that may have taken a right away (the
     /// [anchor](Roster::anchor)), as of this program's last comparison with the key store.
-    pub(super) compared_anchors: BTreeMap<RoomId, [u8; 32]>,
+    pub(crate) compared_anchors: BTreeMap<RoomId, [u8; 32]>,
     /// The verified devices that may read a room, fetched together with the room's lookup. They are kept until the
     /// first publish needs them.
-    pub(super) audience: Option<Audience>,
-    pub(super) reader_checks: BTreeMap<RoomId, ReadersCheck>,
+    pub(crate) audience: Option<Audience>,
+    pub(crate) reader_checks: BTreeMap<RoomId, ReadersCheck>,
     /// The cached sessions for decrypting messages, by session id and sending device (see
     /// [`session_cache_key`](super::messages::reading::session_cache_key)).
-    pub(super) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
-    pub(super) keyring_cache: KeyringCache,
-    pub(super) seen_firings: SeenFirings,
+    pub(crate) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
+    pub(crate) keyring_cache: KeyringCache,
+    pub(crate) seen_firings: SeenFirings,
     /// For each room, the first and the last sequence of the latest range that was read without a gap.
-    pub(super) read_ranges: BTreeMap<RoomId, (u64, u64)>,
+    pub(crate) read_ranges: BTreeMap<RoomId, (u64, u64)>,
     /// For each room, the session id and the index of the last message that this program encrypted.
-    pub(super) last_sealed: BTreeMap<RoomId, (String, u32)>,
+    pub(crate) last_sealed: BTreeMap<RoomId, (String, u32)>,
     /// For each room, the session id, index and sequence of this program's last stored message, and the monotonic time
     /// at which its publish began.
-    pub(super) last_stored: BTreeMap<RoomId, (String, u32, u64, Duration)>,
+    pub(crate) last_stored: BTreeMap<RoomId, (String, u32, u64, Duration)>,
     /// The sessions whose key was missing at the last lookup, by session id.
-    pub(super) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
+    pub(crate) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
     /// The rooms for which this program has checked that the key store was not rolled back, by comparing the stored
     /// encryption session with this device's last message on the nodes.
-    pub(super) rollback_checked_rooms: BTreeSet<RoomId>,
+    pub(crate) rollback_checked_rooms: BTreeSet<RoomId>,
     /// The monotonic time at which the mailbox was last checked for key requests.
-    pub(super) mailbox_checked_at: Option<Duration>,
+    pub(crate) mailbox_checked_at: Option<Duration>,
     /// True if the key store had unanswered key requests when it was last read.
-    pub(super) has_key_requests: bool,
+    pub(crate) has_key_requests: bool,
     /// The cached sessions that have decrypted messages whose replay protection is not saved in the key store yet.
-    pub(super) unsaved_sessions: BTreeSet<Vec<u8>>,
+    pub(crate) unsaved_sessions: BTreeSet<Vec<u8>>,
     /// True if an outbound session was begun whose key is not in the key backup yet.
-    pub(super) has_new_keys: bool,
+    pub(crate) has_new_keys: bool,
 }
 
 /// Adds a room's subject to an error about the key store, so that the user sees which room needs one. Other errors stay
@@ -172,7 +174,7 @@ impl Sealer {
     }
 
     /// Returns this device's key store for the cluster. Signs in first if the cluster's id is not known yet.
-    pub(super) async fn store(&self) -> Result<&Store, Error> {
+    pub(crate) async fn store(&self) -> Result<&Store, Error> {
         if self.client.cluster_id() == ClusterId::default() {
             self.client.who_am_i().await?;
         }
@@ -193,12 +195,12 @@ impl Sealer {
     }
 
     /// Reads records of the key store in one transaction. See [`Store::read`].
-    pub(super) async fn read<T>(&self, read: impl FnOnce(&Records<'_>) -> Result<T, Error>) -> Result<T, Error> {
+    pub(crate) async fn read<T>(&self, read: impl FnOnce(&Records<'_>) -> Result<T, Error>) -> Result<T, Error> {
         self.store().await?.read(&self.client.core.platform, read).await
     }
 
     /// Changes records of the key store in one transaction. See [`Store::change`].
-    pub(super) async fn change<T>(
+    pub(crate) async fn change<T>(
         &self,
         change: impl FnOnce(&mut Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -206,7 +208,7 @@ impl Sealer {
     }
 
     /// Saves one record in the key store.
-    pub(super) async fn put(&self, place: &str, value: &impl Serialize) -> Result<(), Error> {
+    pub(crate) async fn put(&self, place: &str, value: &impl Serialize) -> Result<(), Error> {
         self.change(|records| {
             records.put(place, value);
             Ok(())
@@ -224,7 +226,7 @@ impl Sealer {
 
     /// Verifies the room that a node has just named for a subject, as [`resolve`](Self::resolve) does after its lookup.
     /// Returns the room's id if it is encrypted.
-    pub(super) async fn resolve_for(
+    pub(crate) async fn resolve_for(
         &self,
         subject: &Subject,
         room: &v1::Room,
@@ -242,7 +244,7 @@ impl Sealer {
 
     /// Verifies the room that a node reports for a subject, against the room's signed membership history and against
     /// what this device remembers. Then remembers the room as trusted. Returns the room's id if it is encrypted.
-    pub(super) async fn verify_room(
+    pub(crate) async fn verify_room(
         &self,
         state: &mut SealerState,
         subject: &Subject,

@@ -46,7 +46,7 @@ const ROLLBACK_RECORD_PREFIXES: [&str; 4] = ["anchor/", "anchors/", "ended/", "b
 #[derive(Clone, Debug)]
 pub struct KeyStore {
     dir: Option<PathBuf>,
-    pub(super) is_for_backup: bool,
+    pub(crate) is_for_backup: bool,
 }
 
 impl KeyStore {
@@ -70,7 +70,7 @@ impl KeyStore {
 
     /// Returns the store of a device for one cluster. A cluster that was restored under a new certificate authority
     /// gets a separate store, which begins as a copy, because the original cluster may still be running.
-    pub(super) async fn of(
+    pub(crate) async fn of(
         &self,
         platform: &SharedPlatform,
         identity: &Identity,
@@ -110,7 +110,7 @@ type Changes = BTreeMap<String, Option<Zeroizing<Vec<u8>>>>;
 
 /// A device's key store for one cluster: a file of encrypted records, with a fallback to memory if the file cannot be
 /// written.
-pub(super) struct Store {
+pub(crate) struct Store {
     /// The path of the file. Empty if the store exists only in memory.
     path: PathBuf,
     cipher: XChaCha20Poly1305,
@@ -284,7 +284,7 @@ enum OpenDatabase {
 }
 
 /// A transaction on the key store, through which named records are read and changed.
-pub(super) struct Records<'a> {
+pub(crate) struct Records<'a> {
     store: &'a Store,
     platform: SharedPlatform,
     file: OpenDatabase,

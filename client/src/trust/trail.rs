@@ -20,7 +20,7 @@ const TRAIL_ENTRIES_MAX: usize = 8;
 /// value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(in crate::e2e) struct PinTrail<T>(Vec<TrailEntry<T>>);
+pub(crate) struct PinTrail<T>(Vec<TrailEntry<T>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct TrailEntry<T> {
@@ -41,7 +41,7 @@ impl<T> Default for PinTrail<T> {
 
 /// Returns whether `time_ms` lies in the period whose changes the restore in `notice` has lost, allowing for clock
 /// skew.
-pub(in crate::e2e) fn is_in_lost_period(notice: &RestoreNotice, time_ms: u64) -> bool {
+pub(crate) fn is_in_lost_period(notice: &RestoreNotice, time_ms: u64) -> bool {
     (notice.lost_from_ms.saturating_sub(CLOCK_SKEW_MAX_MS)..=notice.lost_until_ms.saturating_add(CLOCK_SKEW_MAX_MS))
         .contains(&time_ms)
 }

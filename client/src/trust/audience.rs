@@ -13,10 +13,10 @@ use unibus_proto::v1::{
 };
 use unibus_trust::{Roster, mutants};
 
-use super::keyring::ReaderKey;
-use crate::e2e::letters::recipients::ReportedMember;
+use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
+use super::recipients::ReportedMember;
+use crate::e2e::keyrings::keyring::ReaderKey;
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The maximum number of attempts to get a consistent view of a room's signed membership history and its members'
@@ -25,7 +25,7 @@ const AUDIENCE_READ_ATTEMPTS_MAX: usize = 16;
 
 /// The devices and invitations that may read an encrypted room, after verification. A publisher encrypts a copy of its
 /// secret for the room (its keyring) for each of them.
-pub(in crate::e2e) struct Audience {
+pub(crate) struct Audience {
     pub room: RoomId,
     /// The public inputs, such as the room and its roster, from which this device derives its keyring for these
     /// readers.
@@ -63,7 +63,7 @@ fn reader_key_of_invitation(
 impl Sealer {
     /// Updates a room's roster in `state`, verifies the devices of its members, and returns them as the room's
     /// audience.
-    pub(in crate::e2e) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {
+    pub(crate) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {
         for _ in 0..AUDIENCE_READ_ATTEMPTS_MAX {
             // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
             // must not make the nodes' answer look outdated.

@@ -12,20 +12,19 @@ use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
 use unibus_trust::{Lineage, Roster};
 
 use super::acquaintance::VerifiedDevices;
-use super::file::PinnedRoom;
+use super::file::{PinnedRoom, Trust};
 use super::plaintext::former_room_record_name;
 use super::rosters;
-use crate::e2e::Trust;
 use crate::e2e::messages::signed::{self, signed_pin_record_name};
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::e2e::store::Records;
+use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason, Situation};
 
 /// The name prefix of the key store's records that remember which encrypted room each subject belongs to.
 const RECORD_PREFIX: &str = "room/";
 
 /// Returns the name of the key store's record that remembers which encrypted room `subject` belongs to.
-pub(in crate::e2e) fn room_pin_record_name(subject: &str) -> String {
+pub(crate) fn room_pin_record_name(subject: &str) -> String {
     format!("{RECORD_PREFIX}{subject}")
 }
 
@@ -45,7 +44,7 @@ fn load_room_pins(records: &Records<'_>) -> Result<Vec<PinnedRoom>, Error> {
 impl Sealer {
     /// Checks the room that the nodes report for a subject against the trust file and the key store. Remembers an
     /// encrypted room as trusted; the caller must have loaded its verified roster into `state`.
-    pub(in crate::e2e) async fn check_and_pin_room(
+    pub(crate) async fn check_and_pin_room(
         &self,
         state: &mut SealerState,
         subject: &Subject,
@@ -107,7 +106,7 @@ impl Sealer {
     }
 
     /// The id of the room that the key store pins under this subject.
-    pub(in crate::e2e) async fn load_pinned_room_id(&self, subject: &str) -> Result<Option<String>, Error> {
+    pub(crate) async fn load_pinned_room_id(&self, subject: &str) -> Result<Option<String>, Error> {
         self.read(|records| {
             let encrypted = records.get::<String>(&room_pin_record_name(subject))?;
             Ok(encrypted.or(records.get(&signed_pin_record_name(subject))?))
@@ -118,7 +117,7 @@ impl Sealer {
     /// Returns the creation time of the newest room that this device knows under `subject`, in milliseconds since the
     /// Unix epoch. It considers the trust file, the key store, and the removed room that last had the subject, and uses
     /// the times that the creators have signed.
-    pub(in crate::e2e) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
+    pub(crate) async fn latest_creation_ms(&self, subject: &Subject) -> Result<Option<u64>, Error> {
         let mut known = Vec::from_iter(self.shared.trust.room(subject).map(PinnedRoom::lineage));
         known.extend(self.former_lineage(subject).await?);
         if let Some(room) = self.load_pinned_room_id(subject.as_str()).await?.and_then(|id| id.parse().ok()) {
@@ -174,7 +173,7 @@ impl Sealer {
 
     /// Returns whether this device remembers an encrypted room other than `id` under `subject`, and no admin has
     /// replaced that room.
-    pub(in crate::e2e) async fn is_pinned_to_other_room(
+    pub(crate) async fn is_pinned_to_other_room(
         &self,
         state: &mut SealerState,
         subject: &str,
@@ -211,7 +210,7 @@ impl Sealer {
     /// was. A replacement is legitimate in three cases: an admin of `old` has signed its removal, such an admin has
     /// later created the room `new`, or a restore has lost `old`. Former members need the second case, because they are
     /// not shown the removal.
-    pub(in crate::e2e) async fn unpin_if_replaced(
+    pub(crate) async fn unpin_if_replaced(
         &self,
         state: &mut SealerState,
         subject: &str,
@@ -235,12 +234,7 @@ impl Sealer {
     }
 
     /// Forgets that `subject` belongs to `room`. The device still remembers that the subject's room was encrypted.
-    pub(in crate::e2e) async fn unpin_room(
-        &self,
-        state: &mut SealerState,
-        subject: &str,
-        room: RoomId,
-    ) -> Result<(), Error> {
+    pub(crate) async fn unpin_room(&self, state: &mut SealerState, subject: &str, room: RoomId) -> Result<(), Error> {
         self.change(|records| {
             if records.get::<String>(&room_pin_record_name(subject))? == Some(room.to_string()) {
                 let lineage = rosters::load_lineage(records, room)?.unwrap_or_default();
@@ -398,10 +392,7 @@ impl Sealer {
     /// Verifies a room from a listing, and returns its id with a new `SealerState` that holds its verified roster.
     /// Returns `None` if the room is not encrypted, its creator has no certified right to create it, or this user has
     /// lost access since the listing.
-    pub(in crate::e2e) async fn verify_listed_encrypted(
-        &self,
-        room: &Room,
-    ) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_listed_encrypted(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
         match self.verify_listed_protected(room).await {
             Err(error) if error.has(Reason::NotCertified) => Ok(None),
             pinned => Ok(pinned?.filter(|(_, state)| state.signed.subjects.is_empty())),
@@ -410,10 +401,7 @@ impl Sealer {
 
     /// Verifies an encrypted or signed room from a listing, and returns its id with a state that holds its roster.
     /// Returns `None` for other rooms, and if this user has lost access since the listing.
-    pub(in crate::e2e) async fn verify_listed_protected(
-        &self,
-        room: &Room,
-    ) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_listed_protected(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
         let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
         let mut state = SealerState::default();
         match self.verify_room(&mut state, &subject, room, LookupPurpose::Read).await {

@@ -4,10 +4,9 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1;
 
-use super::Sealer;
-use super::digest::Digester;
-use super::sealer::LookupPurpose;
+use super::{LookupPurpose, Sealer};
 use crate::Error;
+use crate::e2e::digest::Digester;
 
 /// A [`Sealer`] that is bound to one encrypted room. Clones share all state.
 ///

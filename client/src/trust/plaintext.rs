@@ -9,13 +9,12 @@ use unibus_proto::subject::Subject;
 use unibus_trust::Lineage;
 
 use super::trail::is_in_lost_period;
-use crate::Reason;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
-use crate::{Error, ErrorCode};
+use crate::{Error, ErrorCode, Reason};
 
 /// Returns the name of the record with the creation time and admins ([`Lineage`]) of the removed encrypted room that
 /// last had `subject`.
-pub(in crate::e2e) fn former_room_record_name(subject: &str) -> String {
+pub(crate) fn former_room_record_name(subject: &str) -> String {
     format!("former/{subject}")
 }
 
@@ -34,7 +33,7 @@ impl Sealer {
     /// Fails if `subject` last belonged to an encrypted room, and neither an admin of that room nor this user has
     /// created the plaintext room `id` in its place. It also fails if the key store cannot be read, because only the store
     /// knows what the subject was.
-    pub(in crate::e2e) async fn check_plaintext_successor(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
+    pub(crate) async fn check_plaintext_successor(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
         self.store().await?.check_visible()?;
         let Some(mut former) = self.former_lineage(subject).await? else { return Ok(()) };
         former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
@@ -68,7 +67,7 @@ impl Sealer {
 
     /// Returns the creation time and admins of the removed encrypted room that last had `subject`, if this device
     /// remembers one.
-    pub(in crate::e2e) async fn former_lineage(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
+    pub(crate) async fn former_lineage(&self, subject: &Subject) -> Result<Option<Lineage>, Error> {
         if !self.store().await?.exists() {
             return Ok(None);
         }

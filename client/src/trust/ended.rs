@@ -6,15 +6,14 @@ use unibus_proto::warning::WarningCode;
 use unibus_trust::{Roster, mutants};
 
 use super::acquaintance::VerifiedDevices;
-use crate::Reason;
 use crate::e2e::sealer::Sealer;
-use crate::e2e::store::Records;
-use crate::{Error, ErrorCode};
+use crate::key_store::Records;
+use crate::{Error, ErrorCode, Reason};
 
 const RECORD_NAME: &str = "ended-keys";
 
 /// Loads the ends that any program of this device has learnt.
-pub(in crate::e2e) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error> {
+pub(crate) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error> {
     Ok(records.get(RECORD_NAME)?.unwrap_or_default())
 }
 
@@ -43,7 +42,7 @@ impl Sealer {
     }
 
     /// Like [`exchange_ends`](Self::exchange_ends), with the ends that the caller has loaded from the key store.
-    pub(in crate::e2e) async fn exchange_loaded_ends(&self, mut stored: EndedKeys) -> Result<(), Error> {
+    pub(crate) async fn exchange_loaded_ends(&self, mut stored: EndedKeys) -> Result<(), Error> {
         let is_stored_behind = {
             let mut known = self.client.core.ends.lock();
             known.merge(&stored);
@@ -62,7 +61,7 @@ impl Sealer {
 
     /// Fails if somebody has joined a room with an invitation that an admin has withdrawn. Only a node that helps the
     /// token's holder shows such a roster.
-    pub(in crate::e2e) fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
+    pub(crate) fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
         if !roster.invitation_keys().iter().any(|key| self.client.has_ended(*key)) {
             return Ok(());
         }
@@ -76,7 +75,7 @@ impl Sealer {
 
     /// Takes the devices that have ended out of those that the nodes report for a member. Returns false if the member's
     /// key itself has ended, and must be given nothing.
-    pub(in crate::e2e) async fn drop_ended_devices(
+    pub(crate) async fn drop_ended_devices(
         &self,
         roster: &Roster,
         devices: &mut VerifiedDevices,

@@ -7,14 +7,14 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 use unibus_trust::Roster;
 
+use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::trust::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use crate::{Error, ErrorCode};
 
 /// A room member's device, to which this device sends the room's session keys in encrypted device-to-device messages
 /// (letters).
 #[derive(Clone)]
-pub(in crate::e2e) struct Recipient {
+pub(crate) struct Recipient {
     /// The room whose keys the device is sent. The device's user is a member of it.
     pub room: RoomId,
     pub user: Handle,
@@ -24,7 +24,7 @@ pub(in crate::e2e) struct Recipient {
 
 /// A room member's devices and user key as the nodes report them, before they are compared with what this device
 /// remembers about that user.
-pub(in crate::e2e) struct ReportedMember {
+pub(crate) struct ReportedMember {
     devices: VerifiedDevices,
     /// True if the reported user key is the one that the room's admins have signed in the roster.
     has_roster_key: bool,
@@ -56,7 +56,7 @@ impl Recipient {
 
 impl Sealer {
     /// Updates a room's roster, and returns the verified active devices of its members.
-    pub(in crate::e2e) async fn fetch_recipients(
+    pub(crate) async fn fetch_recipients(
         &self,
         state: &mut SealerState,
         room: RoomId,
@@ -76,7 +76,7 @@ impl Sealer {
     /// Returns the devices of those members who may be given keys. Fails if a member's key or device list contradicts
     /// the room's signed membership history, or what this device remembers about the users (`known`). Load `known`
     /// before fetching the members from the nodes.
-    pub(in crate::e2e) async fn select_trusted_member_devices(
+    pub(crate) async fn select_trusted_member_devices(
         &self,
         roster: &Roster,
         known: &BTreeMap<Handle, Acquaintance>,
@@ -122,7 +122,7 @@ impl Sealer {
     }
 
     /// Looks up a device. Returns `None` unless it is active and its user is a member according to the loaded roster.
-    pub(in crate::e2e) async fn fetch_member_device(
+    pub(crate) async fn fetch_member_device(
         &self,
         state: &SealerState,
         room: RoomId,
@@ -133,7 +133,7 @@ impl Sealer {
     }
 
     /// Returns the active devices of a user, or none if the user is not a member according to the loaded roster.
-    pub(in crate::e2e) async fn fetch_member_devices(
+    pub(crate) async fn fetch_member_devices(
         &self,
         state: &SealerState,
         room: RoomId,
@@ -189,7 +189,7 @@ fn key_mismatch_error(user: &Handle) -> Error {
     Error::new(ErrorCode::Corrupt, format!("devices of {user}: {what}"))
 }
 
-pub(in crate::e2e) fn active_recipients(room: RoomId, devices: VerifiedDevices) -> impl Iterator<Item = Recipient> {
+pub(crate) fn active_recipients(room: RoomId, devices: VerifiedDevices) -> impl Iterator<Item = Recipient> {
     let VerifiedDevices { user, live, .. } = devices;
     live.into_iter().map(move |device| Recipient { room, user: user.clone(), device: device.id, bundle: device.bundle })
 }

@@ -13,10 +13,9 @@ use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::file::contradiction_error;
-use crate::Reason;
 use crate::e2e::sealer::Sealer;
-use crate::e2e::store::Records;
-use crate::{Error, ErrorCode};
+use crate::key_store::Records;
+use crate::{Error, ErrorCode, Reason};
 
 /// The prefix of the key store's records for replaced user keys.
 const REPLACED_KEY_PREFIX: &str = "replaced/";
@@ -29,7 +28,7 @@ const CACHED_GUESTS_MAX: usize = 4096;
 
 /// A cache of certificate lookups for guests. It maps a handle and a key fingerprint to whether the key is certified,
 /// and to the time of the lookup in milliseconds since the Unix epoch.
-pub(in crate::e2e) type GuestCache = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
+pub(crate) type GuestCache = BTreeMap<(Handle, [u8; 32]), (bool, u64)>;
 
 /// Returns the name of the key store's record for a user's key that a person has verified or supplied. The key for
 /// which this device encrypts has a separate record, because it follows the rooms' signed membership.
@@ -75,7 +74,7 @@ impl Sealer {
     }
 
     /// The fingerprint of the key that was [verified](Self::verify) or [pinned](Self::pin_key) for a user.
-    pub(in crate::e2e) async fn compared_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+    pub(crate) async fn compared_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         Ok(self
             .read(|records| load_verified_or_supplied_pin(records, user))
             .await?
@@ -83,7 +82,7 @@ impl Sealer {
     }
 
     /// Fails if `key` has replaced the key that this device knew for a user, and no person has compared it.
-    pub(in crate::e2e) async fn check_key_is_proven(&self, user: &Handle, key: [u8; 32]) -> Result<(), Error> {
+    pub(crate) async fn check_key_is_proven(&self, user: &Handle, key: [u8; 32]) -> Result<(), Error> {
         let unproven = self.read(|records| records.get::<[u8; 32]>(&unproven_key_record_name(user))).await?;
         if unproven != Some(key) || self.compared_key(user).await? == Some(key) {
             return Ok(());
@@ -98,7 +97,7 @@ impl Sealer {
     /// Returns the fingerprint of a user's certified key. A node can hide the end of a replaced key, so a key that
     /// differs from the one that this device knows is accepted only if an admin has signed the change, or the known
     /// key's end.
-    pub(in crate::e2e) async fn fetch_certified_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
+    pub(crate) async fn fetch_certified_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = self.client.fetch_reported_fingerprint(user).await?;
         let has_ended =
             |known: &Acquaintance| self.client.end_of(KeyId::of(&known.fingerprint)).is_some_and(End::is_permanent);
@@ -142,13 +141,13 @@ impl Sealer {
 
     /// Fetches a user's devices, and verifies them against the user's signature. Returns `None` if the user has no
     /// device list yet.
-    pub(in crate::e2e) async fn fetch_verified_devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
+    pub(crate) async fn fetch_verified_devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
         let answer = self.client.device_list(user).await?;
         VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
     }
 
     /// Loads the user keys and device lists that the key store remembers for `users`. Unknown users are left out.
-    pub(in crate::e2e) async fn load_user_pins(
+    pub(crate) async fn load_user_pins(
         &self,
         users: impl IntoIterator<Item = &Handle>,
     ) -> Result<BTreeMap<Handle, Acquaintance>, Error> {
@@ -167,7 +166,7 @@ impl Sealer {
     /// lost.
     ///
     /// `replaced` allows a user's key to change. Pass it only if the room's admins have signed the new key as well.
-    pub(in crate::e2e) async fn check_and_pin_users(
+    pub(crate) async fn check_and_pin_users(
         &self,
         known: &BTreeMap<Handle, Acquaintance>,
         users: &mut [VerifiedDevices],
@@ -247,7 +246,7 @@ impl Sealer {
     /// Saves that a user's key was replaced, and returns that change. Returns `None` if the signature is suspect: this
     /// device remembers a different key for the signing admin, and that admin's key was never replaced.
     /// [`replaced_keys`](Self::replaced_keys) lists the change until a person verifies one of the user's devices.
-    pub(in crate::e2e) async fn record_key_replacement(
+    pub(crate) async fn record_key_replacement(
         &self,
         user: &Handle,
         replaced: ReplacedKey,
@@ -307,17 +306,14 @@ impl Sealer {
 
     /// Fetches the last change of a user's key, without checking that its signer is an admin.
     /// [`check_and_pin_users`](Self::check_and_pin_users) checks that.
-    pub(in crate::e2e) async fn fetch_signed_key_replacement(
-        &self,
-        user: &Handle,
-    ) -> Result<Option<ReplacedKey>, Error> {
+    pub(crate) async fn fetch_signed_key_replacement(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let user = User { handle: user.to_string(), ..self.client.user(user).await? };
         Ok(ReplacedKey::read(self.client.cluster_id(), &user))
     }
 
     /// Returns whether a guest's key is certified. A failed lookup counts as no, so that the message is still
     /// delivered.
-    pub(in crate::e2e) async fn is_certified_guest(&self, user: Handle, key: [u8; 32]) -> bool {
+    pub(crate) async fn is_certified_guest(&self, user: Handle, key: [u8; 32]) -> bool {
         let now_ms = self.client.core.platform.wall_ms();
         let guest = (user, key);
         let cached = self.shared.certified_guest_cache.lock().get(&guest).copied();

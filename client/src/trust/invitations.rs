@@ -16,8 +16,8 @@ use unibus_proto::v1::{
 };
 use unibus_trust::{Roster, verify_invitation};
 
+use super::file::Trust;
 use crate::admin::certify::unsigned_certificate;
-use crate::e2e::Trust;
 use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::certificates::root_bytes;
 use crate::{Error, ErrorCode, Reason};

@@ -12,15 +12,14 @@ use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed,
 use unibus_trust::{VerifiedDevice, verify_bundle, verify_key_change};
 
 use super::trail::PinTrail;
-use crate::Reason;
 use crate::e2e::keyrings::keyring::ReaderKey;
-use crate::e2e::store::Records;
-use crate::{Error, ErrorCode};
+use crate::key_store::Records;
+use crate::{Error, ErrorCode, Reason};
 
 const RECORD_PREFIX: &str = "user/";
 
 /// A user's devices as a node reports them, each verified against the user's signature.
-pub(in crate::e2e) struct VerifiedDevices {
+pub(crate) struct VerifiedDevices {
     pub user: Handle,
     /// SHA-256 of the user's Ed25519 key.
     pub fingerprint: [u8; 32],
@@ -126,7 +125,7 @@ pub struct ReplacedKey {
 impl ReplacedKey {
     /// Extracts and verifies the last key change from a node's description of a user. Returns `None` if the key was
     /// never replaced, or no valid signature covers the current key.
-    pub(in crate::e2e) fn read(cluster: ClusterId, user: &User) -> Option<Self> {
+    pub(crate) fn read(cluster: ClusterId, user: &User) -> Option<Self> {
         let proof = user.key_change.as_ref()?;
         let change = verify_key_change(cluster, proof).ok()?;
         let is_its_own = change.user == user.handle && change.user_key == user.user_key;
@@ -164,7 +163,7 @@ impl Acquaintance {
     /// Checks a user's `devices` against what this device remembered about the user (`before`), and returns the updated
     /// record. An unknown user is trusted on first use. Afterwards the user key must stay the same, and the version of
     /// the device list may only grow.
-    pub(in crate::e2e) fn check_and_update(
+    pub(crate) fn check_and_update(
         before: Option<Self>,
         devices: &VerifiedDevices,
         now_ms: u64,
@@ -185,7 +184,7 @@ impl Acquaintance {
 
     /// Describes how a user's `devices` contradict the key or the device list that this device remembers. Returns
     /// `None` if they agree.
-    pub(in crate::e2e) fn describe_contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
+    pub(crate) fn describe_contradiction(&self, devices: &VerifiedDevices) -> Option<String> {
         let version = devices.version;
         if self.fingerprint != devices.fingerprint {
             return Some("their key differs from the one that was seen before".into());
@@ -203,13 +202,13 @@ impl Acquaintance {
 
     /// Records that the remembered device list has survived a restore of the cluster, because the nodes have shown it
     /// under the restore's `history` number. The list is then no longer rolled back for that restore.
-    pub(in crate::e2e) fn confirm_in_history(self, history: u64) -> Self {
+    pub(crate) fn confirm_in_history(self, history: u64) -> Self {
         Self { trail: self.trail.confirm_in_history(history), ..self }
     }
 
     /// Forgets the versions of the user's device list that were lost in the restores that the verified `notices`
     /// describe. The user's key, and the ids of retired or revoked devices, stay remembered.
-    pub(in crate::e2e) fn roll_back_for_restores(self, notices: &[RestoreNotice]) -> Self {
+    pub(crate) fn roll_back_for_restores(self, notices: &[RestoreNotice]) -> Self {
         let Some(trail) =
             self.trail.clone().reconciled_with(Some((self.version, self.hash))).roll_back_for_restores(notices)
         else {
@@ -221,7 +220,7 @@ impl Acquaintance {
 
     /// Like [`check_and_update`](Self::check_and_update), after a person has compared one of the user's device ids.
     /// That comparison overrides a different key that the nodes showed before.
-    pub(in crate::e2e) fn update_as_verified(
+    pub(crate) fn update_as_verified(
         before: Option<Self>,
         devices: &VerifiedDevices,
         now_ms: u64,
@@ -232,7 +231,7 @@ impl Acquaintance {
 
     /// Returns the pin of this device's own user, whose key has the given `fingerprint`, after this device has ended
     /// another `device` of that user.
-    pub(in crate::e2e) fn update_for_own_ending(
+    pub(crate) fn update_for_own_ending(
         before: Option<Self>,
         fingerprint: [u8; 32],
         device: DeviceId,
@@ -245,7 +244,7 @@ impl Acquaintance {
     }
 
     /// Creates the pin of a user from the values in a trust file.
-    pub(in crate::e2e) fn from_pinned_values(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
+    pub(crate) fn from_pinned_values(fingerprint: [u8; 32], version: u64, hash: [u8; 32]) -> Self {
         Self {
             fingerprint,
             since_ms: 0,
@@ -258,17 +257,17 @@ impl Acquaintance {
     }
 
     /// Loads a user's pin from the key store.
-    pub(in crate::e2e) fn load(records: &Records<'_>, user: &Handle) -> Result<Option<Self>, Error> {
+    pub(crate) fn load(records: &Records<'_>, user: &Handle) -> Result<Option<Self>, Error> {
         records.get(&record_name(user))
     }
 
     /// Saves this pin of `user` in the key store.
-    pub(in crate::e2e) fn save(&self, records: &mut Records<'_>, user: &Handle) {
+    pub(crate) fn save(&self, records: &mut Records<'_>, user: &Handle) {
         records.put(&record_name(user), self);
     }
 
     /// Returns the handles of all users that the key store has pinned.
-    pub(in crate::e2e) fn list_pinned_users(records: &Records<'_>) -> Result<Vec<Handle>, Error> {
+    pub(crate) fn list_pinned_users(records: &Records<'_>) -> Result<Vec<Handle>, Error> {
         Ok(records
             .names(RECORD_PREFIX)?
             .iter()
