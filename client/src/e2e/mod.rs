@@ -12,11 +12,11 @@
 
 mod backup;
 pub(crate) mod digest;
-pub(crate) mod keyrings;
+mod keyrings;
 mod letters;
-pub(crate) mod messages;
+mod messages;
 mod opener;
-pub(crate) mod sealer;
+mod sealer;
 mod state;
 
 pub use crate::error::refusal::{Outlook, Refusal};
@@ -27,12 +27,12 @@ pub use crate::trust::file::Trust;
 pub use crate::trust::invitations::{InvitationTerms, Joined};
 pub(crate) use crate::trust::readers::SignedChange;
 pub use crate::trust::readers::{Opening, RoomReader};
+pub use crate::trust::replacement::Replacement;
 pub use crate::trust::rosters::RestoredRoster;
 pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
 pub use backup::room_keys::{BackupStatus, Restored};
 pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
 pub(crate) use keyrings::session::KeyringSession;
-pub use keyrings::succession::Replacement;
 pub use letters::history::GivenHistory;
 pub(crate) use letters::publishing::{SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, members_changed_error};
 pub use messages::reading::Opened;

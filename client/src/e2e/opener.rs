@@ -103,11 +103,7 @@ impl Opener {
     /// begin with those items.
     pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
         if std::mem::take(&mut self.has_cut) {
-            let mut state = self.sealer.state.lock().await;
-            let rooms: Vec<RoomId> = state.rosters.keys().copied().collect();
-            for room in rooms {
-                state.drop_roster(room);
-            }
+            self.sealer.state.lock().await.rooms.drop_all_rosters();
         }
         let (count, ahead) = match self.decrypting_ahead.take() {
             Some((count, ahead)) => (count.min(items.len()), ahead),
@@ -194,7 +190,9 @@ impl Opener {
         let refusal = match error.code {
             _ if !self.is_wildcard.load(Ordering::Relaxed) => return Err(error),
             // The room needs a key store, which this program lacks.
-            _ if error.situation == Situation::KeyStore && !self.sealer.is_lasting().await? => Refusal::KeyPending,
+            _ if error.situation == Situation::KeyStore && !self.sealer.verifier.is_lasting().await? => {
+                Refusal::KeyPending
+            }
             // The user has lost the room while the item was on its way.
             ErrorCode::RoomNotFound | ErrorCode::RoomClosed => Refusal::KeyPending,
             // The room contradicts a pin or the trust file.

@@ -161,7 +161,7 @@ impl Unibus {
         let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
         if is_protected
             && room.own_role() != RoomRole::Unspecified
-            && let Some(signed) = self.keys.signed_room(room).await?
+            && let Some(signed) = self.keys.verifier().signed_room(room).await?
         {
             for (_, role, key) in signed.members.into_iter().filter(|(user, ..)| user == holder.user) {
                 uses.push(holder.use_by(Some(&subject), Use::Membership(role), Some(key), &[]));
@@ -195,7 +195,7 @@ impl Unibus {
     /// Fails with `FORBIDDEN` if there is something to end, and the caller is no certified admin without those keys.
     #[doc(hidden)]
     pub async fn plan_key_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
-        self.keys.exchange_ends().await?;
+        self.keys.verifier().exchange_ends().await?;
         Box::pin(self.client.plan_due_ends(user, ending)).await
     }
 
@@ -206,7 +206,7 @@ impl Unibus {
     #[doc(hidden)]
     pub async fn end_keys(&self, plan: &EndPlan) -> Result<(), Error> {
         let signed = Box::pin(self.client.sign_key_ends(plan)).await;
-        self.keys.exchange_ends().await.and(signed)
+        self.keys.verifier().exchange_ends().await.and(signed)
     }
 
     /// Records a user's revoked devices in the rosters of that user's encrypted and signed rooms, as far as the caller

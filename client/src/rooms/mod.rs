@@ -150,7 +150,7 @@ impl Unibus {
             found => found?,
         };
 
-        self.keys.check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
+        self.keys.verifier().check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
         let existing = normalize_policy(found.policy.unwrap_or_default());
         // A program that names no retention leaves it to the room's admins.
         let wanted = normalize_policy(RoomPolicy { retention: policy.retention.or(existing.retention), ..policy });

@@ -12,11 +12,22 @@ use unibus_proto::v1::{DeviceList, GetDeviceListResponse, RestoreNotice, Signed,
 use unibus_trust::{VerifiedDevice, verify_bundle, verify_key_change};
 
 use super::trail::PinTrail;
-use crate::e2e::keyrings::keyring::ReaderKey;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
 
 const RECORD_PREFIX: &str = "user/";
+
+/// A public key for which the secrets of keyrings are encrypted. It belongs to a device, to a user who has no devices
+/// yet, or to an invitation.
+#[derive(Clone, Debug)]
+pub(crate) struct ReaderKey {
+    pub user: Handle,
+    pub device: DeviceId,
+    /// The reader's public Curve25519 key.
+    pub key: [u8; 32],
+    /// The time at which the device expires, in milliseconds since the Unix epoch, or 0 if it never does.
+    pub expires_ms: u64,
+}
 
 /// A user's devices as a node reports them, each verified against the user's signature.
 pub(crate) struct VerifiedDevices {

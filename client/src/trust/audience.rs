@@ -13,10 +13,10 @@ use unibus_proto::v1::{
 };
 use unibus_trust::{Roster, mutants};
 
-use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
+use super::acquaintance::{Acquaintance, ReaderKey, ReplacedKey, VerifiedDevices};
 use super::recipients::ReportedMember;
-use crate::e2e::keyrings::keyring::ReaderKey;
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::rooms::VerifiedRooms;
+use super::verifier::Verifier;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The maximum number of attempts to get a consistent view of a room's signed membership history and its members'
@@ -60,25 +60,25 @@ fn reader_key_of_invitation(
     })
 }
 
-impl Sealer {
-    /// Updates a room's roster in `state`, verifies the devices of its members, and returns them as the room's
+impl Verifier {
+    /// Updates a room's roster in `rooms`, verifies the devices of its members, and returns them as the room's
     /// audience.
-    pub(crate) async fn read_audience(&self, state: &mut SealerState, room: RoomId) -> Result<Audience, Error> {
+    pub(crate) async fn read_audience(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<Audience, Error> {
         for _ in 0..AUDIENCE_READ_ATTEMPTS_MAX {
             // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
             // must not make the nodes' answer look outdated.
             let met = self.read(Acquaintance::list_pinned_users).await?;
             let known = self.load_user_pins(&met).await?;
-            let Some(mut answer) = self.fetch_audience(state, room).await? else { continue };
+            let Some(mut answer) = self.fetch_audience(rooms, room).await? else { continue };
             self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await;
-            self.read_roster_from_page(state, room, answer.roster.take()).await?;
+            self.read_roster_from_page(rooms, room, answer.roster.take()).await?;
 
-            let roster = &state.rosters[&room];
+            let roster = &rooms[room];
             if roster.head() == answer.roster_hash && roster.epoch() == answer.epoch {
-                return self.verify_audience(state, room, &known, answer).await;
+                return self.verify_audience(rooms, room, &known, answer).await;
             }
             // The room has changed meanwhile, or a restore has lost the newest events or bumps of the loaded roster.
-            state.drop_roster(room);
+            rooms.drop_roster(room);
         }
         let message = format!(
             "room {room}: nothing was sent, because the room's members changed during each of \
@@ -88,8 +88,8 @@ impl Sealer {
     }
 
     /// Fetches all pages of a room's members and their devices. Returns `None` if the room changed between two pages.
-    async fn fetch_audience(&self, state: &SealerState, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
-        let roster = state.rosters.get(&room);
+    async fn fetch_audience(&self, rooms: &VerifiedRooms, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
+        let roster = rooms.roster(room);
         let request = GetAudienceRequest {
             room: Some(RoomKey::from(room).wire()),
             from_height: roster.map_or(0, |roster| roster.next_height()),
@@ -112,7 +112,7 @@ impl Sealer {
 
     async fn verify_audience(
         &self,
-        state: &SealerState,
+        rooms: &VerifiedRooms,
         room: RoomId,
         known: &BTreeMap<Handle, Acquaintance>,
         answer: GetAudienceResponse,
@@ -121,10 +121,10 @@ impl Sealer {
             answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
         let known_end_changes = self.client.core.ends.lock().changes();
         let mut members = Vec::new();
-        for (user, fingerprint) in state.rosters[&room].readers() {
+        for (user, fingerprint) in rooms[room].readers() {
             members.extend(self.verify_member_devices(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
         }
-        let mut admitted = self.select_trusted_member_devices(&state.rosters[&room], known, members).await?;
+        let mut admitted = self.select_trusted_member_devices(&rooms[room], known, members).await?;
         admitted.sort_by(|one, other| one.user.cmp(&other.user));
 
         let mut hashed = Vec::new();
@@ -138,7 +138,7 @@ impl Sealer {
             readers.extend(own);
         }
 
-        let roster = &state.rosters[&room];
+        let roster = &rooms[room];
         let now_ms = self.client.core.platform.wall_ms();
         let proofs = answer.invitations.iter().take(INVITEES_MAX);
         let mut invitees: Vec<_> =

@@ -10,12 +10,13 @@ use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
 use unibus_proto::warning::WarningCode;
 use unibus_trust::Roster;
 
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use super::rooms::VerifiedRooms;
+use super::verifier::{LookupPurpose, Verifier};
 use crate::key_store::Store;
 use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::{Error, ErrorCode, Reason, RoomCreation};
 
-impl Sealer {
+impl Verifier {
     /// Fails if a room's creator is not certified as this device requires, or if the nodes' `reported` policy drops the
     /// encryption or signing with which the room was created. It does nothing without a root of trust, and for the rooms
     /// that the trust file lists or that a person's device has pinned.
@@ -81,15 +82,14 @@ impl Sealer {
 
     /// Lists a room's members as [`room_with_members`](Self::room_with_members) does. Fails with `CORRUPT` unless the
     /// room agrees with what this device remembers, and its membership history begins with the event `creation`.
-    #[doc(hidden)]
-    pub async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
+    pub(crate) async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
         let RoomCreation { subject, policy, .. } = creation;
         let room = self.client.room(subject).await?;
-        let mut state = SealerState::default();
-        let encrypted = Box::pin(self.verify_room(&mut state, subject, &room, LookupPurpose::Read)).await?;
-        let protected = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
+        let mut rooms = VerifiedRooms::default();
+        let encrypted = Box::pin(self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read)).await?;
+        let protected = encrypted.or(rooms.signed_room(subject.as_str()));
         let is_same_plaintext = !policy.encrypt && !policy.sign && room.room_id == creation.room.to_bytes();
-        match protected.map(|id| &state.rosters[&id]) {
+        match protected.map(|id| &rooms[id]) {
             Some(roster) if roster.creation() == Some(creation.hash) => Ok(roster.member_list()),
             None if is_same_plaintext => self.client.members(subject).await,
             _ => Err(node_lie_error(subject, "is shown with two different creations")),

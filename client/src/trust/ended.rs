@@ -6,7 +6,7 @@ use unibus_proto::warning::WarningCode;
 use unibus_trust::{Roster, mutants};
 
 use super::acquaintance::VerifiedDevices;
-use crate::e2e::sealer::Sealer;
+use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
 
@@ -17,10 +17,9 @@ pub(crate) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error>
     Ok(records.get(RECORD_NAME)?.unwrap_or_default())
 }
 
-impl Sealer {
+impl Verifier {
     /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
-    #[doc(hidden)]
-    pub async fn ended_keys(&self) -> Result<EndedKeys, Error> {
+    pub(crate) async fn ended_keys(&self) -> Result<EndedKeys, Error> {
         self.exchange_ends().await?;
         if self.client.root().is_some() {
             self.client.cluster_root().await?;

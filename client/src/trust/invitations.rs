@@ -11,14 +11,13 @@ use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
 use unibus_proto::reason::phrase::{INVITATION_PENDING, NODE_LIES};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{
-    Acceptance, ActorProof, Invitation, Room, RoomInvitation, RoomInvitationProof, RoomRole, Signed, UserCertificate,
-};
+use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Room, RoomInvitation, RoomRole, Signed, UserCertificate};
 use unibus_trust::{Roster, verify_invitation};
 
 use super::file::Trust;
+use super::rooms::VerifiedRooms;
+use super::verifier::{LookupPurpose, Verifier};
 use crate::admin::certify::unsigned_certificate;
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
 use crate::rpc::certificates::root_bytes;
 use crate::{Error, ErrorCode, Reason};
 
@@ -66,13 +65,9 @@ fn node_lie_error(what: &str) -> Error {
     Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
-impl Sealer {
-    /// Creates the invitation for a new token, which replaces any unused invitation of the token's user. Returns the
-    /// time at which it expires, in milliseconds since the Unix epoch. Needs the cluster's admin role.
-    ///
-    /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error
-    /// is `INVALID` if the invitation would have expired already by the nodes' clocks.
-    pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
+impl Verifier {
+    /// Creates the invitation for a new token, which replaces any unused invitation of the token's user.
+    pub(crate) async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
         check_invitation_terms(terms)?;
         self.client.who_am_i().await?;
         self.client.check_can_certify(&format!("invite {}", token.user)).await?;
@@ -105,10 +100,6 @@ impl Sealer {
         self.client.certify_change(certificate).await?;
         self.end_invitation(&token.user, replaced).await?;
 
-        for (subject, _) in &terms.rooms {
-            let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
-            Box::pin(self.give_keyrings_to_invitee(&room, &token.user)).await?;
-        }
         Ok(invitation.expires_ms)
     }
 
@@ -142,11 +133,11 @@ impl Sealer {
         }
         let room = Room { policy: Some(self.client.verify_chain(&room, Some(subject)).await?.policy), ..room };
         // A room that is not found now must not pass for a plaintext room, which the invitee would not pin.
-        let mut state = SealerState::default();
-        let encrypted = self.verify_room(&mut state, subject, &room, LookupPurpose::Read).await?;
-        let pinned = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
+        let mut rooms = VerifiedRooms::default();
+        let encrypted = self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read).await?;
+        let pinned = encrypted.or(rooms.signed_room(subject.as_str()));
         let (roster_height, roster_hash) = match &pinned {
-            Some(id) => (state.rosters[id].next_height() - 1, state.rosters[id].head()),
+            Some(id) => (rooms[*id].next_height() - 1, rooms[*id].head()),
             None => (room.roster_height, room.roster_hash),
         };
         Ok(RoomInvitation {
@@ -179,9 +170,8 @@ impl Sealer {
         self.exchange_ends().await
     }
 
-    /// Deletes the unused invitation of a user. With a root, it also signs the end of the token's key. Needs the
-    /// cluster's admin role.
-    pub async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
+    /// Deletes the unused invitation of a user.
+    pub(crate) async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
         let key = self.fetch_open_invitation_key(user).await?;
         let withdrawn = self.client.withdraw_invitation(user).await;
         // Another admin may have withdrawn it, and this device must not wait for its acceptance for ever.
@@ -202,8 +192,7 @@ impl Sealer {
     ///
     /// If the client has a root, a key that was merely trusted on first use does not count. The key must be verified on
     /// this device, certified, or invited by this device, or else the error is `FORBIDDEN`.
-    #[doc(hidden)]
-    pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+    pub(crate) async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         if self.client.root().is_none() {
             return match self.known(user).await? {
                 Some(known) => {
@@ -247,40 +236,12 @@ impl Sealer {
         Ok(Some(sha256(&acceptance.user_key)))
     }
 
-    /// Joins the rooms of an invitation, and returns the result for each room with a trust file that pins them. This
-    /// identity must already have accepted the invitation, as `unibusctl join` does in its first step. The call can be
-    /// repeated. A room that refuses the user does not keep the user out of the others.
-    pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
-        let (invitation, inviter) = self.fetch_verified_invitation(token).await?;
-        let mut trust = self.shared.trust.clone();
-        let mut rooms = Vec::new();
-        for signed in invitation.rooms {
-            let room: RoomInvitation = signed
-                .decode_unverified()
-                .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
-            let proof = RoomInvitationProof {
-                invitation: Some(signed),
-                user_key: inviter.user_key.clone(),
-                bundle: inviter.bundle.clone(),
-            };
-            let added = match self.client.join_invited_room(token, &room, proof).await {
-                Err(error) if error.is_transient() => return Err(error),
-                added => added,
-            };
-            if added.is_ok() && room.is_pinned {
-                self.pin_invited_room(token, &room, &mut trust).await?;
-            }
-            let role = room.role();
-            rooms.push((room.subject, added.map(|()| role)));
-        }
-        let trust = self.fork().trusting(trust).export_trust().await?;
-        let root = invitation.root[..].try_into().ok().map(Root);
-        Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
-    }
-
     /// Fetches the invitation of a token, and verifies that the token's key has signed it. Returns it with the proof of
     /// the inviter's identity.
-    async fn fetch_verified_invitation(&self, token: &InvitationToken) -> Result<(Invitation, ActorProof), Error> {
+    pub(crate) async fn fetch_verified_invitation(
+        &self,
+        token: &InvitationToken,
+    ) -> Result<(Invitation, ActorProof), Error> {
         let stored = self.client.fetch_invitation(&token.user).await?.invitation.unwrap_or_default();
         let inviter = stored.actor.unwrap_or_default();
         match verify_invitation(token.cluster, &stored.invitation.unwrap_or_default(), &inviter) {
@@ -292,14 +253,12 @@ impl Sealer {
     }
 
     /// Adds a room that this user has joined to the trust file `trust`, after checking that its membership history
-    /// continues the one that the inviting admin knew. Also re-encrypts for this device the room's keys that were
-    /// encrypted for the invitation.
-    async fn pin_invited_room(
+    /// continues the one that the inviting admin knew. Returns the room's id and roster.
+    pub(crate) async fn pin_invited_room(
         &self,
-        token: &InvitationToken,
         invitation: &RoomInvitation,
         trust: &mut Trust,
-    ) -> Result<(), Error> {
+    ) -> Result<(RoomId, Roster), Error> {
         let id = RoomId::from_bytes(&invitation.room_id)
             .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
         let mut roster = Roster::new(id, self.client.cluster_id());
@@ -312,10 +271,7 @@ impl Sealer {
         }
         trust.check_roster(id, &roster)?;
         trust.pin_room(id, &roster);
-        if roster.may_have_keyrings() {
-            Box::pin(self.take_invitation_keyrings(id, &token.key)).await?;
-        }
-        Ok(())
+        Ok((id, roster))
     }
 }
 

@@ -9,7 +9,7 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::warning::WarningCode;
 use unibus_trust::Roster;
 
-use crate::e2e::sealer::Sealer;
+use super::verifier::Verifier;
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Loss {
@@ -21,7 +21,7 @@ enum Loss {
 #[derive(Default)]
 struct ReportedLosses(Mutex<BTreeSet<Loss>>);
 
-impl Sealer {
+impl Verifier {
     /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost
     /// sequence. `history` is the cluster's history number, which each restore changes, from when this device last used
     /// the room.

@@ -15,32 +15,32 @@ use unibus_trust::Roster;
 
 use super::acquaintance::Acquaintance;
 use super::pins::room_pin_record_name;
+use super::rooms::VerifiedRooms;
 use super::rosters;
-use crate::e2e::messages::signed::signed_pin_record_name;
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use super::signed::signed_pin_record_name;
+use super::verifier::{LookupPurpose, Verifier};
 use crate::rpc::signing::{PinRecorder, Pins, RosterChain};
 use crate::{Client, Error, ErrorCode, Reason, Situation};
 
-impl Sealer {
-    /// Returns a client that checks room changes against this sealer's key store and trust file, and refuses to sign a
+impl Verifier {
+    /// Returns a client that checks room changes against this device's key store and trust file, and refuses to sign a
     /// change that contradicts them. The client also records in the key store the rooms that it creates and the changes
     /// that it makes.
-    #[doc(hidden)]
-    pub fn pinning_client(&self) -> Client {
+    pub(crate) fn pinning_client(&self) -> Client {
         let mut client = self.client.clone();
-        client.pins = Some(Arc::new(SealerPins { sealer: self.fork(), last_changed_roster: Mutex::default() }));
+        client.pins = Some(Arc::new(VerifierPins { verifier: self.clone(), last_changed_roster: Mutex::default() }));
         client
     }
 }
 
-struct SealerPins {
-    sealer: Sealer,
+struct VerifierPins {
+    verifier: Verifier,
     /// The verified membership history of the room that was changed last. It is cached, so that a series of changes
     /// verifies each signature only once.
     last_changed_roster: Mutex<Option<Roster>>,
 }
 
-impl Pins for SealerPins {
+impl Pins for VerifierPins {
     fn approve<'a>(
         &'a self,
         chain: &'a RosterChain,
@@ -50,10 +50,10 @@ impl Pins for SealerPins {
         let encrypts = event.policy.unwrap_or(chain.policy).encrypt;
         Box::pin(async move {
             let nothing = || box_pin_recorder(|_| ready(Ok(())));
-            let mut state = SealerState::default();
-            let refusal = match self.verify_room_of_chain(&mut state, chain).await {
+            let mut rooms = VerifiedRooms::default();
+            let refusal = match self.verify_room_of_chain(&mut rooms, chain).await {
                 Ok(()) => {
-                    return Ok(match state.drop_roster(chain.room) {
+                    return Ok(match rooms.drop_roster(chain.room) {
                         Some(roster) if roster.head() != chain.head => None,
                         Some(roster) => {
                             Some(box_pin_recorder(move |entry| self.record_roster_change(chain, roster, entry)))
@@ -85,21 +85,21 @@ impl Pins for SealerPins {
     }
 
     fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>> {
-        Box::pin(self.sealer.fingerprint_of(user))
+        Box::pin(self.verifier.fingerprint_of(user))
     }
 
     fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>> {
-        Box::pin(self.sealer.latest_creation_ms(subject))
+        Box::pin(self.verifier.latest_creation_ms(subject))
     }
 
     fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            let mut roster = Roster::new(room, self.sealer.client.cluster_id());
+            let mut roster = Roster::new(room, self.verifier.client.cluster_id());
             roster.apply_page(ReadRosterResponse { entries: vec![creation], history, ..Default::default() })?;
-            let now_ms = self.sealer.client.core.platform.wall_ms();
+            let now_ms = self.verifier.client.core.platform.wall_ms();
 
             // A new encrypted room has no other reader, so it may take the place of any earlier room of its subject.
-            let pinned = self.sealer.change(|records| {
+            let pinned = self.verifier.change(|records| {
                 rosters::pin_created_roster(records, room, &mut roster, now_ms)?;
                 let place = if roster.policy().encrypt { room_pin_record_name } else { signed_pin_record_name };
                 records.remove(&signed_pin_record_name(roster.subject()));
@@ -111,11 +111,11 @@ impl Pins for SealerPins {
     }
 
     fn record_device_end(&self, device: DeviceId) -> BoxFuture<'_, Result<(), Error>> {
-        let client = &self.sealer.client;
+        let client = &self.verifier.client;
         let user = &client.identity().handle;
         let fingerprint = sha256(client.identity().user_key.as_bytes());
         let now_ms = client.core.platform.wall_ms();
-        Box::pin(self.sealer.change(move |records| {
+        Box::pin(self.verifier.change(move |records| {
             let before = Acquaintance::load(records, user)?;
             Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms).save(records, user);
             Ok(())
@@ -123,17 +123,17 @@ impl Pins for SealerPins {
     }
 }
 
-impl SealerPins {
+impl VerifierPins {
     /// Verifies the room whose membership is about to be changed (`chain`), with the same checks as for reading. If the
-    /// room is encrypted or signed, `state` then holds its verified roster.
-    async fn verify_room_of_chain(&self, state: &mut SealerState, chain: &RosterChain) -> Result<(), Error> {
+    /// room is encrypted or signed, `rooms` then holds its verified roster.
+    async fn verify_room_of_chain(&self, rooms: &mut VerifiedRooms, chain: &RosterChain) -> Result<(), Error> {
         let last = self.last_changed_roster.lock().take().filter(|roster| roster.head() == chain.head);
         if let Some(roster) = last {
-            state.rosters.insert(chain.room, roster);
-            self.sealer.read_roster(state, chain.room).await?;
+            rooms.insert_uncompared(chain.room, roster);
+            self.verifier.read_roster(rooms, chain.room).await?;
         }
         let room = Room { room_id: chain.room.to_bytes(), policy: Some(chain.policy), ..Room::default() };
-        self.sealer.verify_room(state, &chain.subject, &room, LookupPurpose::Read).await.map(drop)
+        self.verifier.verify_room(rooms, &chain.subject, &room, LookupPurpose::Read).await.map(drop)
     }
 
     /// Fetches the membership history of a room that has failed verification, for example because a restore has lost
@@ -141,14 +141,15 @@ impl SealerPins {
     async fn fetch_outdated_roster(&self, chain: &RosterChain) -> Result<Option<Roster>, Error> {
         let place =
             if chain.policy.sign { signed_pin_record_name } else { room_pin_record_name }(chain.subject.as_str());
-        let stored = self.sealer.read(|records| records.get::<String>(&place)).await?;
-        let is_trusted = self.sealer.shared.trust.room(&chain.subject).is_some_and(|pinned| pinned.id() == chain.room);
+        let stored = self.verifier.read(|records| records.get::<String>(&place)).await?;
+        let is_trusted =
+            self.verifier.shared.trust.room(&chain.subject).is_some_and(|pinned| pinned.id() == chain.room);
         if stored != Some(chain.room.to_string()) && !is_trusted {
             return Ok(None);
         }
-        let mut roster = Roster::new(chain.room, self.sealer.client.cluster_id());
-        self.sealer.fetch_and_apply_events(chain.room, &mut roster, None).await?;
-        self.sealer.check_creation(chain.room, &roster).await?;
+        let mut roster = Roster::new(chain.room, self.verifier.client.cluster_id());
+        self.verifier.fetch_and_apply_events(chain.room, &mut roster, None).await?;
+        self.verifier.check_creation(chain.room, &roster).await?;
         Ok(Some(roster))
     }
 
@@ -158,29 +159,29 @@ impl SealerPins {
         mut roster: Roster,
         entry: RosterEntry,
     ) -> Result<(), Error> {
-        let mut state = SealerState::default();
+        let mut rooms = VerifiedRooms::default();
         roster.extend(vec![entry])?;
         if roster.is_closed() {
-            return self.sealer.unpin_room(&mut state, chain.subject.as_str(), chain.room).await;
+            return self.verifier.unpin_room(&mut rooms, chain.subject.as_str(), chain.room).await;
         }
-        self.sealer.check_roster(&mut state, chain.room, Some(roster)).await?;
-        *self.last_changed_roster.lock() = state.drop_roster(chain.room);
+        self.verifier.check_roster(&mut rooms, chain.room, Some(roster)).await?;
+        *self.last_changed_roster.lock() = rooms.drop_roster(chain.room);
         Ok(())
     }
 
     /// Records in the key store that a plaintext room has become encrypted, so that this device insists on encryption
     /// from now on.
     async fn record_encryption(&self, chain: &RosterChain) -> Result<(), Error> {
-        self.sealer.put(&room_pin_record_name(chain.subject.as_str()), &chain.room.to_string()).await
+        self.verifier.put(&room_pin_record_name(chain.subject.as_str()), &chain.room.to_string()).await
     }
 
     /// Records that a member was removed from a room whose membership history on the nodes is outdated. This device
     /// then gives the member no keys, whatever the nodes show later.
     async fn record_removal(&self, chain: &RosterChain, mut roster: Roster, entry: RosterEntry) -> Result<(), Error> {
         roster.extend(vec![entry])?;
-        self.sealer.change(|records| rosters::save_ended_memberships(records, chain.room, &mut roster)).await?;
-        self.sealer.retire_keyring_unless_made_for(chain.room, None);
-        self.sealer.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
+        self.verifier.change(|records| rosters::save_ended_memberships(records, chain.room, &mut roster)).await?;
+        self.verifier.shared.observer.roster_changed(chain.room, None);
+        self.verifier.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }

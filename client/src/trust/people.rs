@@ -13,7 +13,7 @@ use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::file::contradiction_error;
-use crate::e2e::sealer::Sealer;
+use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
 
@@ -60,12 +60,11 @@ fn compared_key_mismatch_error(user: &Handle) -> Error {
     Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }
 
-impl Sealer {
+impl Verifier {
     /// Remembers the key in `card` as the trusted key of its user. Use it for a key that did not come from the nodes,
     /// such as that of a user whom the caller has added. [`Unibus::add_member`](crate::Unibus::add_member) then accepts
     /// no other key for that user, except a [verified](Self::verify) one.
-    #[doc(hidden)]
-    pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
+    pub(crate) async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
         self.put(
             &compared_key_record_name(&card.handle),
             &Acquaintance::from_pinned_values(sha256(&card.user_key), 0, [0; 32]),
@@ -271,8 +270,7 @@ impl Sealer {
     /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has
     /// [verified](Self::verify) yet. If the client has a root, a user is listed only if the replaced key had been
     /// verified or pinned here.
-    #[doc(hidden)]
-    pub async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
+    pub(crate) async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
         if !self.store().await?.exists() {
             return Ok(Vec::new());
         }
@@ -298,8 +296,7 @@ impl Sealer {
 
     /// Fetches the last change of a user's key, if an admin has signed one. If the client has a root, that admin must
     /// be certified.
-    #[doc(hidden)]
-    pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
+    pub(crate) async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let Some(change) = self.fetch_signed_key_replacement(user).await? else { return Ok(None) };
         Ok(Box::pin(self.is_signed_by_admin(&change)).await?.then_some(change))
     }
@@ -332,10 +329,8 @@ impl Sealer {
         is_certified
     }
 
-    /// Returns what this device has pinned about a user, or `None` if it has never seen the user. A key that was
-    /// [verified](Self::verify), or taken from the user's public card, takes precedence over one that the device has
-    /// only seen in a room.
-    pub async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
+    /// Returns what this device has pinned about a user, or `None` if it has never seen the user.
+    pub(crate) async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
         let stored = self.read(|records| {
             let met = Acquaintance::load(records, user)?;
             let differs = |key: &Acquaintance| met.as_ref().is_none_or(|met| met.fingerprint != key.fingerprint);
@@ -344,10 +339,12 @@ impl Sealer {
         Ok(stored.await?.or_else(|| self.shared.trust.user(user)))
     }
 
-    /// Marks a user's key as verified, by comparing the id of one of the user's devices. `device` must come from the
-    /// user directly, and not from a node. Without `user`, it may be a device of any user that this device knows.
-    /// Returns the device's user and the updated pin.
-    pub async fn verify(&self, device: DeviceId, user: Option<&Handle>) -> Result<(Handle, Acquaintance), Error> {
+    /// Marks a user's key as verified, by comparing the id of one of the user's devices.
+    pub(crate) async fn verify(
+        &self,
+        device: DeviceId,
+        user: Option<&Handle>,
+    ) -> Result<(Handle, Acquaintance), Error> {
         let users = match user {
             Some(user) => vec![user.clone()],
             None => {

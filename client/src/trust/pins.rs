@@ -14,9 +14,10 @@ use unibus_trust::{Lineage, Roster};
 use super::acquaintance::VerifiedDevices;
 use super::file::{PinnedRoom, Trust};
 use super::plaintext::former_room_record_name;
+use super::rooms::VerifiedRooms;
 use super::rosters;
-use crate::e2e::messages::signed::{self, signed_pin_record_name};
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use super::signed::{self, signed_pin_record_name};
+use super::verifier::{LookupPurpose, Verifier};
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason, Situation};
 
@@ -41,34 +42,34 @@ fn load_room_pins(records: &Records<'_>) -> Result<Vec<PinnedRoom>, Error> {
     Ok(pins)
 }
 
-impl Sealer {
+impl Verifier {
     /// Checks the room that the nodes report for a subject against the trust file and the key store. Remembers an
-    /// encrypted room as trusted; the caller must have loaded its verified roster into `state`.
+    /// encrypted room as trusted; the caller must have loaded its verified roster into `rooms`.
     pub(crate) async fn check_and_pin_room(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         subject: &Subject,
         id: RoomId,
         is_encrypted: bool,
     ) -> Result<(), Error> {
         let store = self.store().await?;
-        self.check_trust_file(state, subject, id, is_encrypted).await?;
-        self.sync_pin_with_store(state, subject.as_str(), id).await?;
+        self.check_trust_file(rooms, subject, id, is_encrypted).await?;
+        self.sync_pin_with_store(rooms, subject.as_str(), id).await?;
         let place = room_pin_record_name(subject.as_str());
-        let mut known: Option<RoomId> = match state.rooms.get(subject.as_str()) {
-            Some(known) => Some(*known),
+        let mut known: Option<RoomId> = match rooms.encrypted_room(subject.as_str()) {
+            Some(known) => Some(known),
             None if store.exists() => {
                 self.read(|records| records.get::<String>(&place)).await?.and_then(|id| id.parse().ok())
             }
             None => None,
         };
         if let Some(other) = known.filter(|known| *known != id)
-            && self.unpin_if_replaced(state, subject.as_str(), other, id).await?
+            && self.unpin_if_replaced(rooms, subject.as_str(), other, id).await?
         {
             known = None;
         }
 
-        let is_signed_encrypted = state.rosters.get(&id).is_some_and(|roster| roster.policy().encrypt);
+        let is_signed_encrypted = rooms.roster(id).is_some_and(|roster| roster.policy().encrypt);
         if let Some(known) = known.or(is_signed_encrypted.then_some(id)).filter(|known| *known != id || !is_encrypted) {
             let message = format!(
                 "{subject}: when this device last used this subject, it was the encrypted room {known}, but a node now \
@@ -83,7 +84,7 @@ impl Sealer {
             return Ok(());
         }
 
-        let signed = state.rosters.get(&id).map_or("", Roster::subject);
+        let signed = rooms.roster(id).map_or("", Roster::subject);
         if signed != subject.as_str() {
             let message = format!(
                 "{subject}: a node reports that this subject belongs to room {id}, but that room was created as \
@@ -95,13 +96,12 @@ impl Sealer {
         if known.is_none() {
             self.put(&place, &id.to_string()).await?;
         }
-        state.rooms.insert(subject.to_string(), id);
+        rooms.insert_encrypted(subject.as_str(), id);
         Ok(())
     }
 
     /// Returns whether the key store or the trust file pins a room under this subject.
-    #[doc(hidden)]
-    pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
+    pub(crate) async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
         Ok(self.load_pinned_room_id(subject.as_str()).await?.is_some() || self.shared.trust.room(subject).is_some())
     }
 
@@ -128,46 +128,44 @@ impl Sealer {
 
     /// Looks up a room and its members, ordered by handle. The policy and the members of an encrypted or signed room
     /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
-    #[doc(hidden)]
-    pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
+    pub(crate) async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
         let room = self.client.room(subject).await?;
         let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
-        let mut state = SealerState::default();
-        let encrypted = match Box::pin(self.verify_room(&mut state, subject, &room, LookupPurpose::Read)).await {
+        let mut rooms = VerifiedRooms::default();
+        let encrypted = match Box::pin(self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read)).await {
             // Plaintext rooms work without a key store.
             Err(error) if error.situation == Situation::KeyStore && !is_protected => None,
             verified => verified?,
         };
 
-        let Some(id) = encrypted.or(state.signed.subjects.get(subject.as_str()).copied()) else {
+        let Some(id) = encrypted.or(rooms.signed_room(subject.as_str())) else {
             return Ok((room, self.client.members(subject).await?));
         };
-        let roster = &state.rosters[&id];
+        let roster = &rooms[id];
         Ok((Room { policy: Some(roster.policy()), ..room }, roster.member_list()))
     }
 
     /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy. Such a
     /// room would block its subject, because nobody else could remove it.
-    #[doc(hidden)]
-    pub fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
+    pub(crate) fn check_new_room(&self, subject: &Subject, policy: RoomPolicy) -> Result<(), Error> {
         self.shared.trust.check_new_room(subject, policy, sha256(self.client.identity().user_key.as_bytes()))
     }
 
     async fn check_trust_file(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         subject: &Subject,
         id: RoomId,
         is_encrypted: bool,
     ) -> Result<(), Error> {
         let trust = &self.shared.trust;
-        trust.check_rules(subject, id, state.rosters.get(&id).filter(|_| is_encrypted))?;
+        trust.check_rules(subject, id, rooms.roster(id).filter(|_| is_encrypted))?;
         let Some(pinned) = trust.room(subject) else { return Ok(()) };
         // A removal proves nothing here: the file does not change, so a node could show it at every start, and then any
         // room.
-        let is_signed = state.rosters.get(&id).is_some_and(|roster| roster.policy().sign);
+        let is_signed = rooms.roster(id).is_some_and(|roster| roster.policy().sign);
         let agrees = (is_encrypted || (pinned.is_signed() && is_signed))
-            && (pinned.id() == id || self.is_successor(state, subject.as_str(), id, &pinned.lineage()).await?);
+            && (pinned.id() == id || self.is_successor(rooms, subject.as_str(), id, &pinned.lineage()).await?);
         if agrees { Ok(()) } else { Err(Trust::redirected_error(pinned, id, is_encrypted)) }
     }
 
@@ -175,33 +173,27 @@ impl Sealer {
     /// replaced that room.
     pub(crate) async fn is_pinned_to_other_room(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         subject: &str,
         id: RoomId,
     ) -> Result<bool, Error> {
-        self.sync_pin_with_store(state, subject, id).await?;
-        match state.rooms.get(subject).copied().filter(|known| *known != id) {
-            Some(other) => Ok(!self.unpin_if_replaced(state, subject, other, id).await?),
+        self.sync_pin_with_store(rooms, subject, id).await?;
+        match rooms.encrypted_room(subject).filter(|known| *known != id) {
+            Some(other) => Ok(!self.unpin_if_replaced(rooms, subject, other, id).await?),
             None => Ok(false),
         }
-    }
-
-    /// Returns whether this sealer remembers a different room under the subject of `message` than the room that the
-    /// message came from.
-    pub(crate) async fn knows_other_room(&self, message: &crate::Received) -> bool {
-        self.state.lock().await.rooms.get(&*message.subject).is_some_and(|known| *known != message.room_id)
     }
 
     /// Forgets the room that this program has cached for `subject`, if that room is not `id` and another program of
     /// this device has already replaced it in the key store. This program cannot verify the replacement itself, because
     /// the other program has removed the records needed for that.
-    async fn sync_pin_with_store(&self, state: &mut SealerState, subject: &str, id: RoomId) -> Result<(), Error> {
-        let Some(known) = state.rooms.get(subject).copied().filter(|known| *known != id) else { return Ok(()) };
+    async fn sync_pin_with_store(&self, rooms: &mut VerifiedRooms, subject: &str, id: RoomId) -> Result<(), Error> {
+        let Some(known) = rooms.encrypted_room(subject).filter(|known| *known != id) else { return Ok(()) };
         let place = room_pin_record_name(subject);
         let is_replaced = self.store().await?.exists()
             && self.read(|records| records.get::<String>(&place)).await? != Some(known.to_string());
         if is_replaced {
-            self.unpin_room(state, subject, known).await?;
+            self.unpin_room(rooms, subject, known).await?;
         }
         Ok(())
     }
@@ -212,15 +204,15 @@ impl Sealer {
     /// not shown the removal.
     pub(crate) async fn unpin_if_replaced(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         subject: &str,
         old: RoomId,
         new: RoomId,
     ) -> Result<bool, Error> {
         let was_stored = self.load_pinned_room_id(subject).await? == Some(old.to_string());
-        let mut is_replaced = self.is_removed(state, old).await?;
+        let mut is_replaced = self.is_removed(rooms, old).await?;
         if !is_replaced && let Some(lineage) = self.read(|records| rosters::load_lineage(records, old)).await? {
-            is_replaced = self.is_successor(state, subject, new, &lineage).await?;
+            is_replaced = self.is_successor(rooms, subject, new, &lineage).await?;
         }
         is_replaced = is_replaced || self.is_room_lost_in_restore(old).await?;
         // While the nodes were asked, another task may have verified the replacement, and removed the records for that.
@@ -228,13 +220,13 @@ impl Sealer {
             is_replaced = self.load_pinned_room_id(subject).await?.is_none_or(|stored| stored == new.to_string());
         }
         if is_replaced {
-            self.unpin_room(state, subject, old).await?;
+            self.unpin_room(rooms, subject, old).await?;
         }
         Ok(is_replaced)
     }
 
     /// Forgets that `subject` belongs to `room`. The device still remembers that the subject's room was encrypted.
-    pub(crate) async fn unpin_room(&self, state: &mut SealerState, subject: &str, room: RoomId) -> Result<(), Error> {
+    pub(crate) async fn unpin_room(&self, rooms: &mut VerifiedRooms, subject: &str, room: RoomId) -> Result<(), Error> {
         self.change(|records| {
             if records.get::<String>(&room_pin_record_name(subject))? == Some(room.to_string()) {
                 let lineage = rosters::load_lineage(records, room)?.unwrap_or_default();
@@ -250,31 +242,30 @@ impl Sealer {
             Ok(())
         })
         .await?;
-        state.rooms.remove(subject);
-        state.signed.subjects.remove(subject);
-        self.retire_keyring_unless_made_for(room, None);
+        rooms.forget_subject(subject);
+        self.shared.observer.roster_changed(room, None);
         Ok(())
     }
 
     /// Returns whether an admin has signed the removal of a room. A node cannot fake that, because the event must
     /// continue the roster whose creation this device has seen.
-    async fn is_removed(&self, state: &mut SealerState, room: RoomId) -> Result<bool, Error> {
-        Ok(self.read_verified_roster(state, room).await?.is_some_and(Roster::is_closed))
+    async fn is_removed(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<bool, Error> {
+        Ok(self.read_verified_roster(rooms, room).await?.is_some_and(Roster::is_closed))
     }
 
     /// Returns whether `room` was created later than a pinned room, by one of that room's admins. For a service, an
     /// agent or the root, a certificate of the room itself can stand in for that admin.
     async fn is_successor(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         subject: &str,
         room: RoomId,
         of: &Lineage,
     ) -> Result<bool, Error> {
-        if !state.rosters.contains_key(&room) {
-            self.read_verified_roster(state, room).await?;
+        if rooms.roster(room).is_none() {
+            self.read_verified_roster(rooms, room).await?;
         }
-        let Some(roster) = state.rosters.get(&room).filter(|roster| roster.subject() == subject) else {
+        let Some(roster) = rooms.roster(room).filter(|roster| roster.subject() == subject) else {
             return Ok(false);
         };
         if roster.is_successor_of(of) {
@@ -295,27 +286,26 @@ impl Sealer {
     /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.
     async fn read_verified_roster<'a>(
         &self,
-        state: &'a mut SealerState,
+        rooms: &'a mut VerifiedRooms,
         room: RoomId,
     ) -> Result<Option<&'a Roster>, Error> {
-        match self.read_roster(state, room).await {
+        match self.read_roster(rooms, room).await {
             Err(error) if error.is_transient() || error.situation == Situation::KeyStore => Err(error),
             Err(_) => Ok(None),
-            Ok(()) => Ok(state.rosters.get(&room)),
+            Ok(()) => Ok(rooms.roster(room)),
         }
     }
 
     /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this
-    /// device sees them now. It keeps the rules of this sealer's own trust file.
-    pub async fn export_trust(&self) -> Result<Trust, Error> {
+    /// device sees them now.
+    pub(crate) async fn export_trust(&self) -> Result<Trust, Error> {
         let rooms = self.client.list_rooms(None).await?;
         self.build_trust_file(&rooms, |_| true).await
     }
 
     /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn
     /// of the others.
-    #[doc(hidden)]
-    pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
+    pub(crate) async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
         let mut rooms = Vec::new();
         for subject in subjects {
             match self.client.room(subject).await {
@@ -326,21 +316,21 @@ impl Sealer {
         self.build_trust_file(&rooms, |pinned| subjects.iter().any(|subject| subject.as_str() == pinned)).await
     }
 
-    /// Builds a trust file that lists the encrypted and signed rooms among `rooms`, and their members. It also includes
+    /// Builds a trust file that lists the encrypted and signed rooms among `listed`, and their members. It also includes
     /// the rooms that this device already trusts under subjects for which `is_wanted` returns true.
-    async fn build_trust_file(&self, rooms: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
+    async fn build_trust_file(&self, listed: &[Room], is_wanted: impl Fn(&str) -> bool) -> Result<Trust, Error> {
         let mut trust = self.shared.trust.with_rules_only_for(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
-        for room in rooms {
+        for room in listed {
             let pinned = match self.verify_listed_protected(room).await {
                 // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
                 Err(error) if error.code == ErrorCode::Corrupt && self.breaks_trust_file_rule(room).await? => None,
                 Err(error) if error.has(Reason::NotCertified) => None,
                 pinned => pinned?,
             };
-            let Some((id, state)) = pinned else { continue };
-            trust.pin_room(id, &state.rosters[&id]);
-            for (user, fingerprint) in state.rosters[&id].members() {
+            let Some((id, rooms)) = pinned else { continue };
+            trust.pin_room(id, &rooms[id]);
+            for (user, fingerprint) in rooms[id].members() {
                 pinned_keys.entry(user).or_default().push(fingerprint);
             }
         }
@@ -349,7 +339,7 @@ impl Sealer {
         let stored = self.read(load_room_pins).await?;
         for pin in stored.into_iter().chain(self.shared.trust.rooms().cloned()) {
             let is_missing = is_wanted(pin.subject()) && !trust.has_subject_of(&pin);
-            if is_missing && !self.is_removed(&mut SealerState::default(), pin.id()).await? {
+            if is_missing && !self.is_removed(&mut VerifiedRooms::default(), pin.id()).await? {
                 trust.insert(pin);
             }
         }
@@ -384,31 +374,31 @@ impl Sealer {
         if room.policy.is_none_or(|policy| !policy.encrypt) {
             return Ok(trust.requires_encryption(&subject));
         }
-        let mut state = SealerState::default();
-        let roster = self.read_verified_roster(&mut state, id).await?;
+        let mut rooms = VerifiedRooms::default();
+        let roster = self.read_verified_roster(&mut rooms, id).await?;
         Ok(roster.is_some() && trust.check_rules(&subject, id, roster).is_err())
     }
 
-    /// Verifies a room from a listing, and returns its id with a new `SealerState` that holds its verified roster.
+    /// Verifies a room from a listing, and returns its id with a new `VerifiedRooms` that holds its verified roster.
     /// Returns `None` if the room is not encrypted, its creator has no certified right to create it, or this user has
     /// lost access since the listing.
-    pub(crate) async fn verify_listed_encrypted(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_listed_encrypted(&self, room: &Room) -> Result<Option<(RoomId, VerifiedRooms)>, Error> {
         match self.verify_listed_protected(room).await {
             Err(error) if error.has(Reason::NotCertified) => Ok(None),
-            pinned => Ok(pinned?.filter(|(_, state)| state.signed.subjects.is_empty())),
+            pinned => Ok(pinned?.filter(|(_, rooms)| rooms.signed_room(&room.subject).is_none())),
         }
     }
 
-    /// Verifies an encrypted or signed room from a listing, and returns its id with a state that holds its roster.
+    /// Verifies an encrypted or signed room from a listing, and returns its id with the `VerifiedRooms` that hold its roster.
     /// Returns `None` for other rooms, and if this user has lost access since the listing.
-    pub(crate) async fn verify_listed_protected(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_listed_protected(&self, room: &Room) -> Result<Option<(RoomId, VerifiedRooms)>, Error> {
         let subject = room.subject.parse().map_err(|error| Error::new(ErrorCode::VersionSkew, format!("{error}")))?;
-        let mut state = SealerState::default();
-        match self.verify_room(&mut state, &subject, room, LookupPurpose::Read).await {
+        let mut rooms = VerifiedRooms::default();
+        match self.verify_room(&mut rooms, &subject, room, LookupPurpose::Read).await {
             Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => Ok(None),
             verified => {
-                let id = verified?.or(state.signed.subjects.get(room.subject.as_str()).copied());
-                Ok(id.map(|id| (id, state)))
+                let id = verified?.or(rooms.signed_room(room.subject.as_str()));
+                Ok(id.map(|id| (id, rooms)))
             }
         }
     }

@@ -8,8 +8,9 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_trust::Lineage;
 
+use super::rooms::VerifiedRooms;
 use super::trail::is_in_lost_period;
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use super::verifier::{LookupPurpose, Verifier};
 use crate::{Error, ErrorCode, Reason};
 
 /// Returns the name of the record with the creation time and admins ([`Lineage`]) of the removed encrypted room that
@@ -18,12 +19,11 @@ pub(crate) fn former_room_record_name(subject: &str) -> String {
     format!("former/{subject}")
 }
 
-impl Sealer {
+impl Verifier {
     /// Lets this device send plaintext to a subject whose encrypted room was removed, whoever has created the new room.
-    /// It applies at once to all programs with this key store. Returns false if there was nothing to accept.
-    pub async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {
+    pub(crate) async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {
         let room = self.client.room(subject).await?;
-        let encrypted = self.verify_room(&mut SealerState::default(), subject, &room, LookupPurpose::Read).await?;
+        let encrypted = self.verify_room(&mut VerifiedRooms::default(), subject, &room, LookupPurpose::Read).await?;
         if encrypted.is_some() || self.former_lineage(subject).await?.is_none() {
             return Ok(false);
         }

@@ -10,7 +10,8 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, UserStatus};
 use unibus_trust::Roster;
 
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use super::rooms::VerifiedRooms;
+use super::verifier::{LookupPurpose, Verifier};
 use crate::rpc::signing::node_lie_error;
 use crate::{Error, ErrorCode};
 
@@ -79,14 +80,13 @@ pub(crate) struct SignedRoom {
     pub changes: Vec<SignedChange>,
 }
 
-impl Sealer {
+impl Verifier {
     /// Returns the members and invitations of an encrypted room, each with the devices that a new message or value is
     /// encrypted for. The error is `INVALID` for a plaintext room.
-    #[doc(hidden)]
-    pub async fn readers(&self, subject: &Subject) -> Result<Vec<RoomReader>, Error> {
+    pub(crate) async fn readers(&self, subject: &Subject) -> Result<Vec<RoomReader>, Error> {
         let room = self.client.room(subject).await?;
-        let mut state = SealerState::default();
-        let Some(id) = Box::pin(self.verify_room(&mut state, subject, &room, LookupPurpose::Read)).await? else {
+        let mut rooms = VerifiedRooms::default();
+        let Some(id) = Box::pin(self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read)).await? else {
             let message = format!(
                 "room {subject} is not encrypted, so every node reads it, and so does whoever an admin of the cluster \
                  allows; `unibusctl room member list {subject}` and `unibusctl grant list` show those users"
@@ -94,15 +94,15 @@ impl Sealer {
             return Err(Error::new(ErrorCode::Invalid, message));
         };
         let mut given: Vec<(Handle, DeviceId, u64)> = Vec::new();
-        if state.rosters[&id].uses_keyrings() {
-            let readers = Box::pin(self.read_audience(&mut state, id)).await?.state_readers;
+        if rooms[id].uses_keyrings() {
+            let readers = Box::pin(self.read_audience(&mut rooms, id)).await?.state_readers;
             given.extend(readers.into_iter().map(|to| (to.user, to.device, to.expires_ms)));
         } else {
-            let recipients = Box::pin(self.fetch_recipients(&mut state, id)).await?;
+            let recipients = Box::pin(self.fetch_recipients(&mut rooms, id)).await?;
             given.extend(recipients.into_iter().map(|to| (to.user, to.device, 0)));
         }
 
-        let roster = &state.rosters[&id];
+        let roster = &rooms[id];
         let SignedRoom { members, changes } = self.read_signed_changes(id, roster).await?;
         let mut readers = Vec::new();
         for (user, role, key) in members {
@@ -181,12 +181,12 @@ impl Sealer {
         if let (Ok(subject), Ok(id)) = (room.subject.parse(), RoomId::from_bytes(&room.room_id))
             && !self.has_pin(&subject).await?
         {
-            let mut state = SealerState::default();
-            Box::pin(self.read_roster(&mut state, id)).await?;
-            return self.read_signed_changes(id, &state.rosters[&id]).await.map(Some);
+            let mut rooms = VerifiedRooms::default();
+            Box::pin(self.read_roster(&mut rooms, id)).await?;
+            return self.read_signed_changes(id, &rooms[id]).await.map(Some);
         }
-        let Some((id, state)) = Box::pin(self.verify_listed_protected(room)).await? else { return Ok(None) };
-        self.read_signed_changes(id, &state.rosters[&id]).await.map(Some)
+        let Some((id, rooms)) = Box::pin(self.verify_listed_protected(room)).await? else { return Ok(None) };
+        self.read_signed_changes(id, &rooms[id]).await.map(Some)
     }
 
     /// Fetches the events of a verified roster again, because a roster keeps only their effects.

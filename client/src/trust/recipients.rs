@@ -8,7 +8,8 @@ use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
 use unibus_trust::Roster;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::rooms::VerifiedRooms;
+use super::verifier::Verifier;
 use crate::{Error, ErrorCode};
 
 /// A room member's device, to which this device sends the room's session keys in encrypted device-to-device messages
@@ -54,22 +55,22 @@ impl Recipient {
     }
 }
 
-impl Sealer {
+impl Verifier {
     /// Updates a room's roster, and returns the verified active devices of its members.
     pub(crate) async fn fetch_recipients(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         room: RoomId,
     ) -> Result<Vec<Recipient>, Error> {
-        self.read_roster(state, room).await?;
-        let members = state.rosters[&room].readers();
+        self.read_roster(rooms, room).await?;
+        let members = rooms[room].readers();
         // Load the known users before asking the nodes: a newer device list that another program saves meanwhile must
         // not make the nodes' answer look outdated.
         let known = self.load_user_pins(members.iter().map(|(user, _)| user)).await?;
         let found = members.into_iter().map(|(user, fingerprint)| self.fetch_reported_member(user, fingerprint));
         let found = futures::future::try_join_all(found).await?;
         let found = found.into_iter().flatten().collect();
-        let admitted = self.select_trusted_member_devices(&state.rosters[&room], &known, found).await?;
+        let admitted = self.select_trusted_member_devices(&rooms[room], &known, found).await?;
         Ok(admitted.into_iter().flat_map(|devices| active_recipients(room, devices)).collect())
     }
 
@@ -124,22 +125,22 @@ impl Sealer {
     /// Looks up a device. Returns `None` unless it is active and its user is a member according to the loaded roster.
     pub(crate) async fn fetch_member_device(
         &self,
-        state: &SealerState,
+        rooms: &VerifiedRooms,
         room: RoomId,
         name: &DeviceName,
     ) -> Result<Option<Recipient>, Error> {
-        let devices = self.fetch_member_devices(state, room, &name.user).await?;
+        let devices = self.fetch_member_devices(rooms, room, &name.user).await?;
         Ok(devices.into_iter().find(|live| live.device.0[..] == name.device_id[..]))
     }
 
     /// Returns the active devices of a user, or none if the user is not a member according to the loaded roster.
     pub(crate) async fn fetch_member_devices(
         &self,
-        state: &SealerState,
+        rooms: &VerifiedRooms,
         room: RoomId,
         user: &str,
     ) -> Result<Vec<Recipient>, Error> {
-        let members = state.rosters.get(&room).map(Roster::readers).unwrap_or_default();
+        let members = rooms.roster(room).map(Roster::readers).unwrap_or_default();
         let Some((user, fingerprint)) = members.into_iter().find(|(member, _)| member.as_str() == user) else {
             return Ok(Vec::new());
         };
@@ -152,7 +153,7 @@ impl Sealer {
         for known in known.values() {
             devices.exclude_ended(known);
         }
-        if !self.drop_ended_devices(&state.rosters[&room], &mut devices).await? {
+        if !self.drop_ended_devices(&rooms[room], &mut devices).await? {
             return Ok(Vec::new());
         }
         match (has_roster_key, replaced) {

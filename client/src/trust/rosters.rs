@@ -22,9 +22,9 @@ use unibus_trust::{Lineage, Roster};
 use super::ended::load_ended_keys;
 use super::file::PinnedRoom;
 use super::pins::room_pin_record_name;
+use super::rooms::VerifiedRooms;
 use super::trail::{PinTrail, is_in_lost_period};
-use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
 
@@ -38,11 +38,10 @@ pub struct RestoredRoster {
     anchor: Option<[u8; 32]>,
 }
 
-impl Sealer {
+impl Verifier {
     /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
-    /// that the device refuses the room or some members. Changes nothing. Fails if the roster has a different creation
-    /// event, which no restore explains.
-    pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
+    /// that the device refuses the room or some members.
+    pub(crate) async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
         let known: Option<String> = self.read(|records| records.get(&room_pin_record_name(subject.as_str()))).await?;
         let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
         let seen = self.read(|records| RosterPins::load(records, room)).await?;
@@ -57,45 +56,53 @@ impl Sealer {
         Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
     }
 
-    /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now
-    /// on. A lying node looks the same as a restore, so a person must confirm that there was one.
-    pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
-        let mut state = self.state.lock().await;
-        state.drop_roster(roster.room);
-        self.retire_keyring_unless_made_for(roster.room, None);
+    /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now on.
+    /// `end_session` discards the room's stored session in the same transaction.
+    pub(crate) async fn accept_restored(
+        &self,
+        rooms: &mut VerifiedRooms,
+        roster: &RestoredRoster,
+        end_session: impl FnOnce(&mut Records<'_>, RoomId),
+    ) -> Result<(), Error> {
+        rooms.drop_roster(roster.room);
+        self.shared.observer.roster_changed(roster.room, None);
         self.change(|records| {
             records.put(&anchor_record_name(roster.room), &roster.anchor);
             records.remove(&ended_memberships_record_name(roster.room));
-            // The session's certificate may name a lost event, and readers would refuse its messages.
-            records.remove(&OutboundSession::record_name(roster.room));
+            end_session(records, roster.room);
             Ok(())
         })
         .await
     }
 
-    /// Brings a room's roster in `state` up to date.
-    pub(crate) async fn read_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
-        self.read_roster_from_page(state, room, None).await
+    /// Reads a room's roster, unless `rooms` has it already.
+    pub(crate) async fn load_roster(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<(), Error> {
+        if rooms.roster(room).is_some() { Ok(()) } else { self.read_roster(rooms, room).await }
     }
 
-    /// Updates a room's membership history in `state`, like [`read_roster`](Self::read_roster), but can start with a
+    /// Brings a room's roster in `rooms` up to date.
+    pub(crate) async fn read_roster(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<(), Error> {
+        self.read_roster_from_page(rooms, room, None).await
+    }
+
+    /// Updates a room's membership history in `rooms`, like [`read_roster`](Self::read_roster), but can start with a
     /// page of events that a node has sent already.
     ///
-    /// A new roster is put into `state` only after it is checked. Otherwise a node could plant an unchecked first page
+    /// A new roster is put into `rooms` only after it is checked. Otherwise a node could plant an unchecked first page
     /// there by failing the request for the second page.
     pub(crate) async fn read_roster_from_page(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         room: RoomId,
         page: Option<ReadRosterResponse>,
     ) -> Result<(), Error> {
-        if let Some(roster) = state.rosters.get_mut(&room) {
+        if let Some(roster) = rooms.roster_mut(room) {
             self.fetch_and_apply_events(room, roster, page).await?;
-            return self.check_roster(state, room, None).await;
+            return self.check_roster(rooms, room, None).await;
         }
         let mut roster = Roster::new(room, self.client.cluster_id());
         self.fetch_and_apply_events(room, &mut roster, page).await?;
-        self.check_roster(state, room, Some(roster)).await
+        self.check_roster(rooms, room, Some(roster)).await
     }
 
     /// Fetches the events that follow `roster`, and applies them. If the cluster was restored meanwhile, reads the
@@ -148,16 +155,16 @@ impl Sealer {
     }
 
     /// Checks a room's membership history (roster) against what the trust file and the key store remember, updates the
-    /// key store, and puts the roster into `state`. It checks `new` if given, and otherwise the roster that `state` has
-    /// already. After an error, `state` has no roster of the room.
+    /// key store, and puts the roster into `rooms`. It checks `new` if given, and otherwise the roster that `rooms` has
+    /// already. After an error, `rooms` has no roster of the room.
     pub(crate) async fn check_roster(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         room: RoomId,
         new: Option<Roster>,
     ) -> Result<(), Error> {
-        let compared = state.compared_anchors.get(&room).copied();
-        let Some(mut roster) = new.or(state.drop_roster(room)) else { return Ok(()) };
+        let compared = rooms.compared_anchor(room);
+        let Some(mut roster) = new.or(rooms.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
         self.check_accepted_creation(room, &roster)?;
         let (mut seen, ended) =
@@ -181,13 +188,13 @@ impl Sealer {
             }
             seen = saved;
         }
-        state.compared_anchors.extend(roster.anchor().map(|anchor| (room, anchor)));
-        self.retire_keyring_unless_made_for(room, Some(&roster));
-        state.rosters.insert(room, roster);
+
+        self.shared.observer.roster_changed(room, Some(&roster));
+        rooms.insert_compared(room, roster);
         if let Some(history) = read_in {
-            self.report_cut(room, &state.rosters[&room], history).await;
+            self.report_cut(room, &rooms[room], history).await;
         }
-        self.report_lost_removals(room, &state.rosters[&room]);
+        self.report_lost_removals(room, &rooms[room]);
         Ok(())
     }
 
@@ -240,20 +247,6 @@ impl Sealer {
             );
             Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
         })
-    }
-}
-
-impl SealerState {
-    /// Returns whether a room's membership history has a new event that may have taken a right away (an anchor), and
-    /// that was not compared with the key store yet.
-    pub(crate) fn has_new_anchor(&self, room: RoomId) -> bool {
-        self.rosters.get(&room).and_then(Roster::anchor) != self.compared_anchors.get(&room).copied()
-    }
-
-    pub(crate) fn drop_roster(&mut self, room: RoomId) -> Option<Roster> {
-        self.reader_checks.remove(&room);
-        self.compared_anchors.remove(&room);
-        self.rosters.remove(&room)
     }
 }
 

@@ -142,7 +142,7 @@ impl Sealer {
         };
         match signed.verify(self.client.cluster_id(), &[identity.user_key.as_bytes()]) {
             Ok(backup) => Ok(Some((backup, answer, false))),
-            Err(_) if self.replaced_key(&identity.handle).await?.is_some() => {
+            Err(_) if self.verifier.replaced_key(&identity.handle).await?.is_some() => {
                 let backup = signed.decode_unverified().map_err(planted)?;
                 Ok(Some((backup, answer, true)))
             }
@@ -153,7 +153,7 @@ impl Sealer {
     /// Returns the state of the user's key backup, or `None` if the user has none.
     pub async fn backup(&self) -> Result<Option<BackupStatus>, Error> {
         let Some((backup, answer, of_earlier_key)) = self.fetch_verified_backup().await? else { return Ok(None) };
-        let kept = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?;
+        let kept = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?;
         let kept = kept.filter(|kept| kept.version == backup.version);
         let keyrings = if kept.is_some() { self.find_keyrings_to_back_up(backup.version).await?.len() } else { 0 };
         Ok(Some(BackupStatus {
@@ -187,7 +187,7 @@ impl Sealer {
     /// Fails unless the key store is on disk. It must keep the recovery key and the restored keys after the program
     /// ends.
     async fn check_store_for_backup(&self) -> Result<(), Error> {
-        self.store().await?.check_lasting().map_err(|error| match error.code {
+        self.verifier.store().await?.check_lasting().map_err(|error| match error.code {
             ErrorCode::Invalid => Error::new(
                 ErrorCode::Invalid,
                 "this program keeps its keys only in memory, but a key backup needs a lasting key store; set \
@@ -200,14 +200,16 @@ impl Sealer {
     /// Makes this device add its keys to the backup from now on.
     async fn start_adding_to_backup(&self, backup: &KeyBackup, key: &RecoveryKey) -> Result<(), Error> {
         let KeyBackup { version, revoked_devices, .. } = *backup;
-        self.change(|records| {
-            let missing = records.names(InboundSession::RECORD_PREFIX)?;
-            let key = key.clone();
-            let kept = LocalBackupState { version, key, missing, trouble: None, revoked_devices, is_exposed: false };
-            records.put(BACKUP_RECORD_NAME, &kept);
-            Ok(())
-        })
-        .await?;
+        self.verifier
+            .change(|records| {
+                let missing = records.names(InboundSession::RECORD_PREFIX)?;
+                let key = key.clone();
+                let kept =
+                    LocalBackupState { version, key, missing, trouble: None, revoked_devices, is_exposed: false };
+                records.put(BACKUP_RECORD_NAME, &kept);
+                Ok(())
+            })
+            .await?;
         if self.note_revocations(false).await? { Ok(()) } else { self.update_backup().await }
     }
 
@@ -219,7 +221,8 @@ impl Sealer {
     /// Returns whether this device adds no more keys to its backup, because a device was revoked after the backup
     /// began. `is_revoking` says that the caller has just revoked one.
     async fn note_revocations(&self, is_revoking: bool) -> Result<bool, Error> {
-        let Some(kept) = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await? else {
+        let Some(kept) = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?
+        else {
             return Ok(false);
         };
         if kept.is_exposed {
@@ -228,16 +231,17 @@ impl Sealer {
         let count = self.count_revoked_devices().await?;
         let is_exposed = is_revoking || kept.revoked_devices.is_some_and(|at_first| count > at_first);
         if is_exposed || kept.revoked_devices.is_none() {
-            self.change(|records| {
-                let stored = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?;
-                if let Some(stored) = stored.filter(|stored| stored.version == kept.version) {
-                    let revoked_devices = stored.revoked_devices.or(Some(count));
-                    let is_exposed = is_exposed || stored.is_exposed;
-                    records.put(BACKUP_RECORD_NAME, &LocalBackupState { revoked_devices, is_exposed, ..stored });
-                }
-                Ok(())
-            })
-            .await?;
+            self.verifier
+                .change(|records| {
+                    let stored = records.get::<LocalBackupState>(BACKUP_RECORD_NAME)?;
+                    if let Some(stored) = stored.filter(|stored| stored.version == kept.version) {
+                        let revoked_devices = stored.revoked_devices.or(Some(count));
+                        let is_exposed = is_exposed || stored.is_exposed;
+                        records.put(BACKUP_RECORD_NAME, &LocalBackupState { revoked_devices, is_exposed, ..stored });
+                    }
+                    Ok(())
+                })
+                .await?;
         }
         if is_exposed && !is_revoking {
             self.client.core.warn(WarningCode::NotSaved.with(EXPOSED_BACKUP));
@@ -270,7 +274,8 @@ impl Sealer {
     #[doc(hidden)]
     pub async fn update_backup(&self) -> Result<(), Error> {
         self.back_up_sessions().await?;
-        let Some(kept) = self.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await? else {
+        let Some(kept) = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?
+        else {
             return Ok(());
         };
         for part in self.find_keyrings_to_back_up(kept.version).await?.chunks(KEYS_PER_REQUEST) {
@@ -286,13 +291,14 @@ impl Sealer {
             let Some((id, _)) = self.verify_room_with_keyrings(&room).await? else { continue };
             let mut cursor = KeyringCursor::new(id);
             while let Some(keyrings) = self.fetch_next_keyrings(&mut cursor).await? {
-                self.read(|records| {
-                    for keyring in keyrings {
-                        missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
-                    }
-                    Ok(())
-                })
-                .await?;
+                self.verifier
+                    .read(|records| {
+                        for keyring in keyrings {
+                            missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
+                        }
+                        Ok(())
+                    })
+                    .await?;
             }
         }
         Ok(missing)
@@ -305,7 +311,7 @@ impl Sealer {
             Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
             _ => Ok(None),
         };
-        let Ok(Some(kept)) = self.read(lacking).await else { return };
+        let Ok(Some(kept)) = self.verifier.read(lacking).await else { return };
         if let Err(error) = self.with_short_timeout(self.upload_keyrings_to_backup(&kept, vec![keyring])).await {
             tracing::debug!(code = %error.code, "a keyring is backed up later");
         }
@@ -319,19 +325,23 @@ impl Sealer {
         };
         let keys = keyrings.iter().map(seal).collect();
         self.add_to_backup(version, keys).await?;
-        self.change(|records| {
-            for keyring in keyrings {
-                records.put(&keyring_record_name(&keyring.id()), &BackedUpKeyring { version, secret: *keyring.secret });
-            }
-            Ok(())
-        })
-        .await
+        self.verifier
+            .change(|records| {
+                for keyring in keyrings {
+                    records.put(
+                        &keyring_record_name(&keyring.id()),
+                        &BackedUpKeyring { version, secret: *keyring.secret },
+                    );
+                }
+                Ok(())
+            })
+            .await
     }
 
     /// Loads the secret of the keyring `id` from the local key store, which has it only if the keyring was backed up or
     /// restored from the key backup.
     pub(crate) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
-        let kept: Option<BackedUpKeyring> = self.read(|records| records.get(&keyring_record_name(id))).await?;
+        let kept: Option<BackedUpKeyring> = self.verifier.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))
     }
 
@@ -339,7 +349,7 @@ impl Sealer {
     /// [`backup`](Self::backup) reports it, and the next new key triggers another attempt.
     pub(crate) async fn back_up_sessions(&self) -> Result<(), Error> {
         while let Some(UploadBatch { version, keys, record_names }) =
-            self.read(|records| self.next_upload_batch(records)).await?
+            self.verifier.read(|records| self.next_upload_batch(records)).await?
         {
             let failed = self.add_to_backup(version, keys).await.err();
             let note_result = |records: &mut Records<'_>| {
@@ -355,7 +365,7 @@ impl Sealer {
                 records.put(BACKUP_RECORD_NAME, &kept);
                 Ok(failed.is_none())
             };
-            let goes_on = self.change(note_result).await?;
+            let goes_on = self.verifier.change(note_result).await?;
             if !goes_on {
                 break;
             }
@@ -397,27 +407,28 @@ impl Sealer {
         self.check_store_for_backup().await?;
         let mut restored = Restored { of_earlier_key, ..Restored::default() };
         while let Some(last) = answer.page.last().map(|key| key.session_id.clone()) {
-            self.change(|records| {
-                for sealed in &answer.page {
-                    let version = backup.version;
-                    let is_new = match sealed.is_keyring {
-                        true => key
-                            .open_keyring(handle, version, sealed)
-                            .map(|it| save_restored_keyring(records, sealed, version, &it)),
-                        false => key
-                            .open(handle, version, sealed)
-                            .map(|opening| save_inbound_session(records, &sealed.session_id, opening)),
-                    };
-                    let count = match is_new.transpose()? {
-                        None => &mut restored.refused,
-                        Some(true) => &mut restored.new,
-                        Some(false) => &mut restored.known,
-                    };
-                    *count += 1;
-                }
-                Ok(())
-            })
-            .await?;
+            self.verifier
+                .change(|records| {
+                    for sealed in &answer.page {
+                        let version = backup.version;
+                        let is_new = match sealed.is_keyring {
+                            true => key
+                                .open_keyring(handle, version, sealed)
+                                .map(|it| save_restored_keyring(records, sealed, version, &it)),
+                            false => key
+                                .open(handle, version, sealed)
+                                .map(|opening| save_inbound_session(records, &sealed.session_id, opening)),
+                        };
+                        let count = match is_new.transpose()? {
+                            None => &mut restored.refused,
+                            Some(true) => &mut restored.new,
+                            Some(false) => &mut restored.known,
+                        };
+                        *count += 1;
+                    }
+                    Ok(())
+                })
+                .await?;
             answer = self.client.fetch_backup_page(&last, true).await?;
         }
         // Sessions that are already open may now reach further back.

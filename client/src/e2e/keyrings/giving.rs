@@ -9,10 +9,12 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Room, Signed};
 use unibus_trust::Roster;
 
-use super::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::keyring::{Keyring, KeyringWrapper, LockedKeyring};
+use crate::e2e::sealer::Sealer;
 use crate::rpc::rooms::is_guest_in;
 use crate::transport::nodes::Target;
+use crate::trust::acquaintance::ReaderKey;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, ErrorCode, RoomKey};
 
 /// The result of sharing this device's keyrings with another device of the same user.
@@ -150,13 +152,13 @@ impl Sealer {
         let fingerprint = sha256(self.client.identity().user_key.as_bytes());
         let mut shared = SharedKeyrings::default();
         for room in self.client.list_rooms(None).await? {
-            let Some((id, state)) = self.verify_room_with_keyrings(&room).await? else { continue };
+            let Some((id, rooms)) = self.verify_room_with_keyrings(&room).await? else { continue };
             let mut cursor = KeyringCursor::new(id);
             match self.give_chosen_keyrings(&mut cursor, &sibling, |_| true).await {
                 Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => continue,
                 given => shared.keyrings += given?,
             }
-            let was_member = |head: &&[u8; 32]| state.rosters[&id].member_key_after(own, head) == Some(fingerprint);
+            let was_member = |head: &&[u8; 32]| rooms[id].member_key_after(own, head) == Some(fingerprint);
             shared.unreadable += cursor.unopened_roster_events.iter().filter(was_member).count();
             shared.rooms += 1;
         }
@@ -165,19 +167,22 @@ impl Sealer {
 
     /// Verifies a room from a listing, like [`verify_listed_encrypted`](Self::verify_listed_encrypted). Also returns
     /// `None` if the room cannot have keyrings (keys stored on the nodes), or if this user may not read them.
-    pub(crate) async fn verify_room_with_keyrings(&self, room: &Room) -> Result<Option<(RoomId, SealerState)>, Error> {
+    pub(crate) async fn verify_room_with_keyrings(
+        &self,
+        room: &Room,
+    ) -> Result<Option<(RoomId, VerifiedRooms)>, Error> {
         if !room.policy.is_some_and(|policy| policy.encrypt) || is_guest_in(room) {
             return Ok(None);
         }
-        Ok(self.verify_listed_encrypted(room).await?.filter(|(id, state)| state.rosters[id].may_have_keyrings()))
+        Ok(self.verifier.verify_listed_encrypted(room).await?.filter(|(id, rooms)| rooms[*id].may_have_keyrings()))
     }
 
     /// Shares the keyrings that encrypt a room's key-value entries, locks and schedules with the devices that lack
     /// them. The nodes report which device lacks which keyring, but only verified readers of the room get one, so a
     /// lying node cannot obtain a keyring for an outsider.
-    pub(crate) async fn share_state(&self, state: &mut SealerState, room: RoomId) -> Result<SharedState, Error> {
+    pub(crate) async fn share_state(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<SharedState, Error> {
         let mut shared = SharedState::default();
-        if !state.rosters[&room].may_have_keyrings() {
+        if !rooms[room].may_have_keyrings() {
             return Ok(shared);
         }
         let core = &self.client.core;
@@ -196,10 +201,10 @@ impl Sealer {
                 };
                 let readers = match &mut readers {
                     Some(readers) => readers,
-                    None => readers.insert(self.read_audience(state, room).await?.state_readers),
+                    None => readers.insert(self.verifier.read_audience(rooms, room).await?.state_readers),
                 };
                 // A roster without the keyring's event may lack a removal that came before it.
-                let is_known = state.rosters[&room].contains(&roster_event_of(&keyring));
+                let is_known = rooms[room].contains(&roster_event_of(&keyring));
                 if !(keyring.terms().is_for_state && keyring.locked.verified.room == room && is_known) {
                     continue;
                 }
@@ -208,7 +213,7 @@ impl Sealer {
                 let wraps: Vec<_> = lacking.filter_map(|reader| wrapper.wrap(&keyring, reader)).collect();
                 shared.given += wraps.len();
                 if wraps.len() < device_ids.len() && shared.excluded.is_empty() {
-                    let members = state.rosters[&room].members().into_iter().map(|(user, _)| user);
+                    let members = rooms[room].members().into_iter().map(|(user, _)| user);
                     shared.excluded = members.filter(|user| readers.iter().all(|it| it.user != *user)).collect();
                 }
                 for part in wraps.chunks(WRAPS_PER_REQUEST_MAX) {
@@ -222,9 +227,9 @@ impl Sealer {
     /// Shares a room's keyrings with an invited user who has not joined yet, by encrypting them for the invitation's
     /// key. This covers the keyrings of the room's state and of its shared history.
     pub(crate) async fn give_keyrings_to_invitee(&self, room: &Room, user: &Handle) -> Result<(), Error> {
-        let Some((id, mut state)) = self.verify_room_with_keyrings(room).await? else { return Ok(()) };
-        self.share_state(&mut state, id).await?;
-        self.give_keyrings_to_member(&mut state, &mut KeyringCursor::new(id), user, false).await.map(drop)
+        let Some((id, mut rooms)) = self.verify_room_with_keyrings(room).await? else { return Ok(()) };
+        self.share_state(&mut rooms, id).await?;
+        self.give_keyrings_to_member(&mut rooms, &mut KeyringCursor::new(id), user, false).await.map(drop)
     }
 
     /// Opens the keyrings that were encrypted for this user's invitation key, and stores copies that are encrypted for
@@ -257,13 +262,13 @@ impl Sealer {
     /// Gives a reinstated user the keyrings of one room. Returns false if the room has no keyrings, or the user is not
     /// a member.
     async fn give_keyrings_to_reinstated(&self, room: &Room, user: &Handle) -> Result<bool, Error> {
-        let Some((id, mut state)) = self.verify_room_with_keyrings(room).await? else { return Ok(false) };
-        if state.rosters[&id].role_and_key_at(user.as_str(), u64::MAX).is_none() {
+        let Some((id, mut rooms)) = self.verify_room_with_keyrings(room).await? else { return Ok(false) };
+        if rooms[id].role_and_key_at(user.as_str(), u64::MAX).is_none() {
             return Ok(false);
         }
         let subject = &room.subject;
         let mut cursor = KeyringCursor::new(id);
-        let (_, readers) = self.give_keyrings_to_member(&mut state, &mut cursor, user, false).await?;
+        let (_, readers) = self.give_keyrings_to_member(&mut rooms, &mut cursor, user, false).await?;
         if readers == 0 {
             let message = format!(
                 "{user} has no active device under the user key that the room has recorded; ask an admin of {subject} to \
@@ -271,9 +276,9 @@ impl Sealer {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        self.share_state(&mut state, id).await?;
+        self.share_state(&mut rooms, id).await?;
 
-        let roster = &state.rosters[&id];
+        let roster = &rooms[id];
         if cursor.unopened_roster_events.iter().any(|head| is_and_was_member(roster, user, head, false)) {
             let message = format!(
                 "this device lacks some keys from the membership of {user}; if {user} misses messages, ask an earlier member \
@@ -288,13 +293,13 @@ impl Sealer {
     /// list.
     async fn fetch_own_device_reader_key(&self, device: DeviceId) -> Result<ReaderKey, Error> {
         let identity = self.client.identity();
-        let known = self.load_user_pins([&identity.handle]).await?;
-        let devices = self.fetch_verified_devices(&identity.handle).await?;
+        let known = self.verifier.load_user_pins([&identity.handle]).await?;
+        let devices = self.verifier.fetch_verified_devices(&identity.handle).await?;
         let devices = devices.filter(|devices| devices.fingerprint == sha256(identity.user_key.as_bytes()));
         let mut readers = Vec::new();
         if let Some(mut devices) = devices {
-            let replaced = self.replaced_key(&identity.handle).await?;
-            self.check_and_pin_users(&known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
+            let replaced = self.verifier.replaced_key(&identity.handle).await?;
+            self.verifier.check_and_pin_users(&known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
             readers = devices.readers(identity.user_key.as_bytes())?;
         }
         readers.into_iter().find(|reader| reader.device == device).ok_or_else(|| {
@@ -311,15 +316,15 @@ impl Sealer {
     /// keyrings, and the number of the member's readers.
     pub(crate) async fn give_keyrings_to_member(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         cursor: &mut KeyringCursor,
         user: &Handle,
         earlier_key: bool,
     ) -> Result<(usize, usize), Error> {
         let room = cursor.room;
-        let mut readers = self.read_audience(state, room).await?.readers;
+        let mut readers = self.verifier.read_audience(rooms, room).await?.readers;
         readers.retain(|reader| reader.user == *user);
-        let roster: &Roster = &state.rosters[&room];
+        let roster: &Roster = &rooms[room];
         if readers.is_empty() {
             return Ok((0, 0));
         }

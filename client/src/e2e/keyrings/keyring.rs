@@ -11,7 +11,7 @@ use ed25519_dalek::SigningKey;
 use prost::Message;
 use ring::hkdf;
 use unibus_proto::files::Identity;
-use unibus_proto::id::{ClusterId, DeviceId, Handle};
+use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::{Place, SCHEDULE_KEYRING_MARK};
 use unibus_proto::v1::{
@@ -26,24 +26,13 @@ use zeroize::Zeroizing;
 use crate::e2e::letters::olm::account_for_wraps;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::error::refusal::Refusal;
+use crate::trust::acquaintance::ReaderKey;
 
 const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
 
 /// The 32-byte secret of a keyring, from which its encryption keys are derived. It is zeroed when dropped.
 pub(crate) type KeyringSecret = Zeroizing<[u8; 32]>;
-
-/// A public key for which the secrets of keyrings are encrypted. It belongs to a device, to a user who has no devices
-/// yet, or to an invitation.
-#[derive(Clone, Debug)]
-pub(crate) struct ReaderKey {
-    pub user: Handle,
-    pub device: DeviceId,
-    /// The reader's public Curve25519 key.
-    pub key: [u8; 32],
-    /// The time at which the device expires, in milliseconds since the Unix epoch, or 0 if it never does.
-    pub expires_ms: u64,
-}
 
 /// A keyring whose signature was verified, but whose secret is not known yet.
 pub(crate) struct LockedKeyring {

@@ -82,7 +82,7 @@ impl RoomSealer {
     /// Discards an encryption session after the nodes have refused its messages as encrypted for outdated readers. The
     /// next session then uses a new keyring.
     pub fn retire_session(&self, session: KeyringSession) {
-        self.sealer.retire_writing_keyring(self.room, &session.writer);
+        self.sealer.writers.retire(self.room, &session.writer);
     }
 
     /// Encrypts one message, or several as a run. Returns the

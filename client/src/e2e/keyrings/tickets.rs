@@ -110,14 +110,14 @@ impl Sealer {
         let room = message.room_id;
         let own = self.client.identity().handle.as_str();
         let is_shared = |roster: &&Roster| roster.shares_history_at(message.sequence.0);
-        let Some(roster) = state.rosters.get(&room).filter(is_shared) else { return Ok(false) };
+        let Some(roster) = state.rooms.roster(room).filter(is_shared) else { return Ok(false) };
         // A user who returns to a room gets its earlier messages before the event that has added them again.
         let has_left = roster.latest_join_of(own).is_some() && roster.role_and_key_at(own, u64::MAX).is_none();
         if has_left || sealed.epoch > roster.epoch() {
-            self.read_roster(state, room).await?;
+            self.verifier.read_roster(&mut state.rooms, room).await?;
         }
 
-        let Some((since, joined_ms)) = state.rosters.get(&room).and_then(|roster| roster.latest_join_of(own)) else {
+        let Some((since, joined_ms)) = state.rooms.roster(room).and_then(|roster| roster.latest_join_of(own)) else {
             return Ok(false);
         };
         let platform = &self.client.core.platform;

@@ -3,6 +3,7 @@
 //! changes. A writer does not rely on that refusal, though: it retires a keyring as soon as this device has seen a
 //! later roster.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -12,11 +13,13 @@ use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 use unibus_trust::Roster;
 
-use super::keyring::{Keyring, KeyringWrapper, ReaderKey};
+use super::keyring::{Keyring, KeyringWrapper};
 use crate::e2e::sealer::{Sealer, SealerState};
+use crate::trust::acquaintance::ReaderKey;
 use crate::trust::audience::Audience;
 use crate::trust::ended::load_ended_keys;
 use crate::trust::rosters;
+use crate::trust::verifier::RosterObserver;
 use crate::{Error, ErrorCode};
 
 /// The maximum number of rooms for which a program caches the keyring that it publishes with. After an eviction, the
@@ -56,31 +59,54 @@ impl WritingKeyring {
     }
 }
 
-impl Sealer {
+/// The stored keyring with which this device writes in each room. All publishers of a program share them.
+#[derive(Default)]
+pub(crate) struct WritingKeyrings(parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>);
+
+impl RosterObserver for WritingKeyrings {
+    /// Retires a room's keyring, unless it was made for the members in `roster`.
+    fn roster_changed(&self, room: RoomId, roster: Option<&Roster>) {
+        if let Some(known) = self.get(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it))) {
+            self.retire(room, &known);
+        }
+    }
+}
+
+impl WritingKeyrings {
     /// Returns this program's cached keyring for writing in a room.
-    fn cached_writing_keyring(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
-        self.shared.writing_keyrings.lock().get(&room).cloned()
+    fn get(&self, room: RoomId) -> Option<Arc<WritingKeyring>> {
+        self.0.lock().get(&room).cloned()
     }
 
     /// Retires a keyring, so that no publisher of this program uses it any more.
-    pub(crate) fn retire_writing_keyring(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
+    pub(crate) fn retire(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
         writer.retire();
-        let mut writers = self.shared.writing_keyrings.lock();
+        let mut writers = self.0.lock();
         if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, writer)) {
             writers.remove(&room);
         }
     }
 
-    /// Stops this program from publishing with a room's cached keyring, unless that keyring was made for the membership
-    /// in `roster`.
-    pub(crate) fn retire_keyring_unless_made_for(&self, room: RoomId, roster: Option<&Roster>) {
-        if let Some(known) =
-            self.cached_writing_keyring(room).filter(|known| !roster.is_some_and(|it| known.is_made_for(it)))
-        {
-            self.retire_writing_keyring(room, &known);
+    /// Caches `writer` as the keyring of its room, and returns the cached keyring. An equal keyring that is already
+    /// cached stays in use, and any other is retired.
+    fn insert(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
+        let mut writers = self.0.lock();
+        if let Some(known) = writers.remove(&room) {
+            if known.keyring.id() == writer.keyring.id() {
+                return writers.entry(room).or_insert(known).clone();
+            }
+            known.retire();
         }
+        if writers.len() >= CACHED_WRITING_KEYRINGS_MAX
+            && let Some((_, forgotten)) = writers.pop_first()
+        {
+            forgotten.retire();
+        }
+        writers.entry(room).or_insert(Arc::new(writer)).clone()
     }
+}
 
+impl Sealer {
     /// Returns whether no key is known to have ended since a keyring was made.
     fn is_up_to_date(&self, writer: &WritingKeyring) -> bool {
         writer.known_end_changes == self.client.core.ends.lock().changes()
@@ -94,10 +120,10 @@ impl Sealer {
         writer: &Arc<WritingKeyring>,
     ) -> Result<(), Error> {
         let (seen, ended) =
-            self.read(|records| Ok((rosters::load_anchor(records, room)?, load_ended_keys(records)?))).await?;
-        self.exchange_loaded_ends(ended).await?;
+            self.verifier.read(|records| Ok((rosters::load_anchor(records, room)?, load_ended_keys(records)?))).await?;
+        self.verifier.exchange_loaded_ends(ended).await?;
         if (seen.is_some() && seen != writer.anchor) || !self.is_up_to_date(writer) {
-            self.retire_writing_keyring(room, writer);
+            self.writers.retire(room, writer);
         }
         Ok(())
     }
@@ -106,17 +132,17 @@ impl Sealer {
     /// needed. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
     pub(crate) async fn current_writing_keyring(&self, room: RoomId) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut state = self.state.lock().await;
-        if !state.rosters.contains_key(&room) {
-            self.read_roster(&mut state, room).await?;
+        if state.rooms.roster(room).is_none() {
+            self.verifier.read_roster(&mut state.rooms, room).await?;
         }
         let now_ms = self.client.core.platform.wall_ms();
         let is_usable = |known: &Arc<WritingKeyring>| {
-            known.is_made_for(&state.rosters[&room]) && now_ms < known.first_expiry_ms && self.is_up_to_date(known)
+            known.is_made_for(&state.rooms[room]) && now_ms < known.first_expiry_ms && self.is_up_to_date(known)
         };
-        let known = self.cached_writing_keyring(room).filter(is_usable);
+        let known = self.writers.get(room).filter(is_usable);
         match known {
             Some(known) => {
-                state.audience = None;
+                state.rooms.take_audience();
                 Ok(Some(known))
             }
             None => self.renew_writing_keyring(&mut state, room).await,
@@ -131,20 +157,20 @@ impl Sealer {
         room: RoomId,
     ) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut puts = 0;
-        while state.rosters.get(&room).is_some_and(|roster| roster.uses_keyrings()) {
+        while state.rooms.roster(room).is_some_and(|roster| roster.uses_keyrings()) {
             let audience = match state
-                .audience
-                .take()
-                .filter(|it| it.room == room && it.terms.roster_hash == state.rosters[&room].head())
+                .rooms
+                .take_audience()
+                .filter(|it| it.room == room && it.terms.roster_hash == state.rooms[room].head())
             {
                 Some(audience) => audience,
-                None => self.read_audience(state, room).await?,
+                None => self.verifier.read_audience(&mut state.rooms, room).await?,
             };
-            if !state.rosters[&room].uses_keyrings() {
+            if !state.rooms[room].uses_keyrings() {
                 break;
             }
             puts += 1;
-            match self.store_keyring(audience, state.rosters[&room].anchor()).await {
+            match self.store_keyring(audience, state.rooms[room].anchor()).await {
                 Err(error) if error.code == ErrorCode::EpochStale && puts < KEYRING_STORE_ATTEMPTS_MAX => {}
                 stored => return stored.map(Some),
             }
@@ -162,7 +188,7 @@ impl Sealer {
 
         let expiries = readers.iter().map(|reader| reader.expires_ms).filter(|at_ms| *at_ms > 0);
         let first_expiry_ms = expiries.min().unwrap_or(u64::MAX);
-        Ok(self.cache_writing_keyring(
+        Ok(self.writers.insert(
             room,
             WritingKeyring { keyring, first_expiry_ms, anchor, known_end_changes, is_retired: false.into() },
         ))
@@ -181,24 +207,6 @@ impl Sealer {
                 format!("room {room}: this device was added in another cluster; use an identity file of this one");
             Error::new(ErrorCode::Invalid, message)
         })
-    }
-
-    /// Caches `writer` as the keyring of its room, and returns the cached keyring. An equal keyring that is already
-    /// cached stays in use, and any other is retired.
-    fn cache_writing_keyring(&self, room: RoomId, writer: WritingKeyring) -> Arc<WritingKeyring> {
-        let mut writers = self.shared.writing_keyrings.lock();
-        if let Some(known) = writers.remove(&room) {
-            if known.keyring.id() == writer.keyring.id() {
-                return writers.entry(room).or_insert(known).clone();
-            }
-            known.retire();
-        }
-        if writers.len() >= CACHED_WRITING_KEYRINGS_MAX
-            && let Some((_, forgotten)) = writers.pop_first()
-        {
-            forgotten.retire();
-        }
-        writers.entry(room).or_insert(Arc::new(writer)).clone()
     }
 
     /// Stores a keyring on the nodes, with an encrypted copy of its secret for each reader except this device, which

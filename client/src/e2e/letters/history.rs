@@ -15,8 +15,9 @@ use crate::e2e::backup::room_keys;
 use crate::e2e::keyrings::giving::KeyringCursor;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::reading::save_inbound_session;
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::key_store::Records;
+use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode};
 
 /// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier
@@ -105,12 +106,13 @@ impl Sealer {
     ) -> Result<Option<GivenHistory>, Error> {
         let found = self.client.room(subject).await?;
         let mut state = self.state.lock().await;
-        let Some(room) = self.verify_room(&mut state, subject, &found, LookupPurpose::Read).await? else {
+        let Some(room) = self.verifier.verify_room(&mut state.rooms, subject, &found, LookupPurpose::Read).await?
+        else {
             return Ok(None);
         };
-        self.read_roster(&mut state, room).await?;
-        self.share_state(&mut state, room).await?;
-        let roster = &state.rosters[&room];
+        self.verifier.read_roster(&mut state.rooms, room).await?;
+        self.share_state(&mut state.rooms, room).await?;
+        let roster = &state.rooms[room];
         let shares = roster.policy().share_history;
         let has_keyrings = roster.may_have_keyrings();
         if !(shares || has_keyrings && earlier_key.is_some()) {
@@ -125,12 +127,18 @@ impl Sealer {
         }
 
         let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
-        let keeps_sessions = self.is_lasting().await? && self.read(|records| has_sessions(records, room)).await?;
+        let keeps_sessions =
+            self.verifier.is_lasting().await? && self.verifier.read(|records| has_sessions(records, room)).await?;
         let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
         // Keyrings come first: they need no file, so they also reach the members of a work queue.
         if has_keyrings {
             let (keyrings, readers) = self
-                .give_keyrings_to_member(&mut state, &mut KeyringCursor::new(room), user, earlier_key == Some(true))
+                .give_keyrings_to_member(
+                    &mut state.rooms,
+                    &mut KeyringCursor::new(room),
+                    user,
+                    earlier_key == Some(true),
+                )
                 .await?;
             if readers == 0 && earlier_key.is_some() {
                 let message = format!(
@@ -163,9 +171,9 @@ impl Sealer {
         self.ensure_keys_published(state).await?;
         while self.read_letters(state).await? {}
         let own = self.client.identity().device_id();
-        let mut devices = self.fetch_member_devices(state, room, user.as_str()).await?;
+        let mut devices = self.verifier.fetch_member_devices(&state.rooms, room, user.as_str()).await?;
         devices.retain(|to| to.device != own);
-        let keys = self.read(|records| collect_shareable_keys(records, room, &state.rosters[&room])).await?;
+        let keys = self.verifier.read(|records| collect_shareable_keys(records, room, &state.rooms[room])).await?;
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
             return Ok(given);
@@ -183,7 +191,7 @@ impl Sealer {
         blob.write(&keys.encode_to_vec()).await?;
         let history = RoomHistory { room_id: room.to_bytes(), keys: Some(blob.finish().await?) };
         for device in devices {
-            let is_stranger = !self.read(sessions::devices_with_session).await?.contains(&device.device);
+            let is_stranger = !self.verifier.read(sessions::devices_with_session).await?.contains(&device.device);
             let content = Content::RoomHistory(history.clone());
             match self.send_letter(&device, content, is_stranger).await {
                 Ok(true) => given.devices += 1,
@@ -199,9 +207,9 @@ impl Sealer {
     /// Downloads and saves the keys of earlier messages that other members have offered to this device. After a
     /// transient failure, the download is tried again when the device next reads its mailbox.
     pub(crate) async fn download_announced_histories(&self) -> Result<(), Error> {
-        let told = self.read(|records| records.names(RECORD_PREFIX)).await?;
+        let told = self.verifier.read(|records| records.names(RECORD_PREFIX)).await?;
         for place in told {
-            let Some(history) = self.read(|records| records.get::<String>(&place)).await? else { continue };
+            let Some(history) = self.verifier.read(|records| records.get::<String>(&place)).await? else { continue };
             let keys = match self.download_shared_keys(from_base64(&history)).await {
                 Ok(keys) => keys,
                 Err(error) => {
@@ -212,12 +220,13 @@ impl Sealer {
                     SharedKeys::default()
                 }
             };
-            self.change(|records| {
-                keys.keys.iter().try_for_each(|key| self.save_shared_key(records, key))?;
-                records.remove(&place);
-                Ok(())
-            })
-            .await?;
+            self.verifier
+                .change(|records| {
+                    keys.keys.iter().try_for_each(|key| self.save_shared_key(records, key))?;
+                    records.remove(&place);
+                    Ok(())
+                })
+                .await?;
         }
         Ok(())
     }

@@ -25,6 +25,7 @@ use crate::e2e::sealer::{Sealer, SealerState};
 use crate::key_store::Records;
 use crate::message::outgoing::Outgoing;
 use crate::trust::recipients::Recipient;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Ack, Error, ErrorCode, Message, Receipt};
 
 /// The maximum number of messages that are encrypted per commit of the key store.
@@ -57,11 +58,20 @@ pub(crate) trait SendWindow: Sync {
 /// each reading device directly (in letters).
 pub(crate) struct ReadersCheck {
     checked_at: Duration,
+    /// The roster's [`check_number`](VerifiedRooms::check_number). The result is void once that changes.
+    roster_check: Option<u64>,
     roster_height: u64,
     /// The ids of the devices that may read the room.
     reader_devices: BTreeSet<String>,
     /// The id of the outbound session whose key was sent to the readers.
     session: Vec<u8>,
+}
+
+impl ReadersCheck {
+    /// Returns whether a publish that began at the monotonic time `started_at` may rely on this check.
+    fn is_valid(&self, rooms: &VerifiedRooms, room: RoomId, started_at: Duration) -> bool {
+        self.roster_check == rooms.check_number(room) && started_at < self.checked_at + READERS_CHECK_LIFETIME
+    }
 }
 
 /// The state of one attempt to encrypt and publish a list of messages in order, with their key sent in letters.
@@ -147,7 +157,7 @@ impl Sealer {
             let earlier_check = state
                 .reader_checks
                 .get(&room)
-                .filter(|checked| publish_started_at < checked.checked_at + READERS_CHECK_LIFETIME);
+                .filter(|checked| checked.is_valid(&state.rooms, room, publish_started_at));
             let mut attempt = PublishAttempt {
                 room,
                 window,
@@ -187,7 +197,7 @@ impl Sealer {
                 return Ok(());
             }
             state.reader_checks.remove(&room);
-            if state.rosters.get(&room).is_some_and(Roster::uses_keyrings) {
+            if state.rooms.roster(room).is_some_and(Roster::uses_keyrings) {
                 return Ok(());
             }
         }
@@ -197,7 +207,7 @@ impl Sealer {
     /// Returns whether a room's verified settings let publishers store encrypted keys on the nodes (keyrings). Such a
     /// room is not forward secret.
     pub(crate) async fn has_keyrings(&self, room: RoomId) -> bool {
-        self.state.lock().await.rosters.get(&room).is_some_and(Roster::uses_keyrings)
+        self.state.lock().await.rooms.roster(room).is_some_and(Roster::uses_keyrings)
     }
 
     /// Encrypts and sends the messages of a publish attempt, until none is left or the room needs a new generation of
@@ -208,19 +218,19 @@ impl Sealer {
             let is_fresh = state
                 .reader_checks
                 .get(&room)
-                .is_some_and(|checked| attempt.publish_started_at < checked.checked_at + READERS_CHECK_LIFETIME);
+                .is_some_and(|checked| checked.is_valid(&state.rooms, room, attempt.publish_started_at));
             if is_fresh {
-                self.change(|records| self.seal_with_checked_session(state, records, attempt)).await?;
+                self.verifier.change(|records| self.seal_with_checked_session(state, records, attempt)).await?;
             } else {
                 let checked_at = self.client.core.platform.now();
-                let before = state.rosters.get(&room).map(key_generation);
-                let session = self.read(|records| load_outbound_session_id(records, room)).await?;
-                let recipients = self.fetch_recipients(state, room).await?;
-                if state.rosters[&room].uses_keyrings() {
+                let before = state.rooms.roster(room).map(key_generation);
+                let session = self.verifier.read(|records| load_outbound_session_id(records, room)).await?;
+                let recipients = self.verifier.fetch_recipients(&mut state.rooms, room).await?;
+                if state.rooms[room].uses_keyrings() {
                     break;
                 }
-                self.store().await?.check_lasting()?;
-                if !attempt.receipts.is_empty() && state.rosters.get(&room).map(key_generation) != before {
+                self.verifier.store().await?.check_lasting()?;
+                if !attempt.receipts.is_empty() && state.rooms.roster(room).map(key_generation) != before {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
                     break;
@@ -245,7 +255,7 @@ impl Sealer {
         // The next chunk is sealed while this one is on its way.
         while attempt.sealed.is_empty() && !attempt.unsealed.is_empty() {
             let checked = &state.reader_checks[&room];
-            let sealing = self.load_usable_session(records, &state.rosters[&room], room, &checked.reader_devices)?;
+            let sealing = self.load_usable_session(records, &state.rooms[room], room, &checked.reader_devices)?;
             let Some(mut sealing) = sealing.filter(|sealing| sealing.id() == checked.session) else {
                 state.reader_checks.remove(&room);
                 break;
@@ -273,7 +283,7 @@ impl Sealer {
         let one_time_keys = self.claim_keys_for_new_sessions(&recipients).await?;
 
         let seal = |records: &mut Records<'_>| {
-            let usable = self.load_usable_session(records, &state.rosters[&room], room, &reader_devices)?;
+            let usable = self.load_usable_session(records, &state.rooms[room], room, &reader_devices)?;
             // A program that began a session meanwhile may know of a later removal.
             let has_all_readers = usable.as_ref().is_some_and(|sealing| {
                 reader_devices.iter().all(|device| *device == own || sealing.given.first_index(device).is_some())
@@ -294,11 +304,14 @@ impl Sealer {
             self.seal_next_batch(state, records, &mut sealing, attempt);
             Ok(Some((sealing.id(), letters)))
         };
-        let Some((session, letters)) = self.change(seal).await? else { return Ok(()) };
+        let Some((session, letters)) = self.verifier.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
-        let roster_height = state.rosters[&room].height();
-        state.reader_checks.insert(room, ReadersCheck { checked_at, roster_height, reader_devices, session });
+        let roster_height = state.rooms[room].height();
+        let roster_check = state.rooms.check_number(room);
+        state
+            .reader_checks
+            .insert(room, ReadersCheck { checked_at, roster_check, roster_height, reader_devices, session });
         Ok(())
     }
 
@@ -365,7 +378,7 @@ impl Sealer {
         let identity = self.client.identity();
         let cluster = self.client.cluster_id();
         let now_ms = self.client.core.platform.wall_ms();
-        let sealing = OutboundSession::new(identity, cluster, room, &state.rosters[&room], now_ms);
+        let sealing = OutboundSession::new(identity, cluster, room, &state.rooms[room], now_ms);
         records.put(&KeyRecipients::record_name(&sealing.id()), &sealing.given);
 
         let letter = self.empty_letter(None);

@@ -128,7 +128,7 @@ impl Sealer {
     ) -> Result<Refusal, Error> {
         let now_ms = self.client.core.platform.wall_ms();
         let asked: Option<SentKeyRequest> =
-            self.read(|records| records.get(&sent_request_record_name(session_id))).await?;
+            self.verifier.read(|records| records.get(&sent_request_record_name(session_id))).await?;
         let asked = asked.filter(|asked| asked.device == message.device.0);
         if asked.as_ref().is_some_and(|asked| asked.is_refused) {
             return Ok(Refusal::Withheld);
@@ -164,9 +164,11 @@ impl Sealer {
             device: message.device.0.to_vec(),
             is_refused: false,
         };
-        self.put(&sent_request_record_name(session_id), &asked).await?;
+        self.verifier.put(&sent_request_record_name(session_id), &asked).await?;
         let owner = DeviceName { user: message.user.to_string(), device_id: message.device.to_bytes() };
-        let Some(owner) = self.fetch_member_device(state, message.room_id, &owner).await? else { return Ok(()) };
+        let Some(owner) = self.verifier.fetch_member_device(&state.rooms, message.room_id, &owner).await? else {
+            return Ok(());
+        };
         let request = KeyRequest { room_id: message.room_id.to_bytes(), session_id: session_id.to_vec().into() };
         self.send_letter(&owner, Content::KeyRequest(request), true).await.map(drop)
     }
@@ -179,7 +181,7 @@ impl Sealer {
             let was_member = roster.role_and_key_at(own.handle.as_str(), message.roster_sequence()).is_some();
             (was_member && own.created_ms <= message.time_ms) || roster.policy().share_history
         };
-        state.rosters.get(&message.room_id).is_some_and(is_meant) && message.device != own.device_id()
+        state.rooms.roster(message.room_id).is_some_and(is_meant) && message.device != own.device_id()
     }
 
     /// Records that a requested key was refused, provided that the refusal comes from the device that was asked.
@@ -208,23 +210,24 @@ impl Sealer {
 
     async fn answer_due_requests(&self, state: &mut SealerState) -> Result<(), Error> {
         let now_ms = self.client.core.platform.wall_ms();
-        let due = self.read(|records| load_due_key_requests(records, now_ms)).await?;
+        let due = self.verifier.read(|records| load_due_key_requests(records, now_ms)).await?;
         let has_more = due.len() > KEY_REQUESTS_PER_BATCH;
         for (place, question) in due.into_iter().take(KEY_REQUESTS_PER_BATCH) {
             match self.with_short_timeout(self.answer_key_request(state, &question)).await {
                 Err(error) if error.situation == Situation::KeyStore => return Err(error),
                 Err(error) if error.is_transient() => {
-                    self.put(&place, &PendingKeyRequest { failed_ms: now_ms, ..question }).await?;
+                    self.verifier.put(&place, &PendingKeyRequest { failed_ms: now_ms, ..question }).await?;
                     return Err(error);
                 }
                 Err(error) => tracing::debug!(user = question.user, code = %error.code, "a key request is dropped"),
                 Ok(()) => {}
             }
-            self.change(|records| {
-                records.remove(&place);
-                Ok(())
-            })
-            .await?;
+            self.verifier
+                .change(|records| {
+                    records.remove(&place);
+                    Ok(())
+                })
+                .await?;
         }
         state.has_key_requests = has_more;
         Ok(())
@@ -232,21 +235,22 @@ impl Sealer {
 
     async fn answer_key_request(&self, state: &mut SealerState, question: &PendingKeyRequest) -> Result<(), Error> {
         let room = RoomId(question.room);
-        self.read_roster(state, room).await?;
+        self.verifier.read_roster(&mut state.rooms, room).await?;
         // A revoked device keeps the keys that it has, and is given none again.
         let asker = DeviceName { user: question.user.clone(), device_id: question.device.clone().into() };
-        let Some(asker) = self.fetch_member_device(state, room, &asker).await? else { return Ok(()) };
+        let Some(asker) = self.verifier.fetch_member_device(&state.rooms, room, &asker).await? else { return Ok(()) };
         let session_id = &question.session_id;
-        let roster = &state.rosters[&room];
-        let answer = self.change(|records| self.seal_key_request_answer(records, roster, &asker, session_id)).await?;
+        let roster = &state.rooms[room];
+        let answer =
+            self.verifier.change(|records| self.seal_key_request_answer(records, roster, &asker, session_id)).await?;
 
         let undelivered =
             try_join_all(answer.keys.into_iter().map(|mail| self.client.send_mail(room, vec![mail]))).await?;
         if undelivered.iter().any(Vec::is_empty) {
-            self.change(|records| record_key_delivered(records, &asker, session_id)).await?;
+            self.verifier.change(|records| record_key_delivered(records, &asker, session_id)).await?;
         }
         let Some(reason) = answer.withheld else { return Ok(()) };
-        self.change(|records| end_session_if_key_was_lost(records, &asker, session_id)).await?;
+        self.verifier.change(|records| end_session_if_key_was_lost(records, &asker, session_id)).await?;
         let withheld = KeyWithheld { session_id: session_id.to_vec().into(), reason: reason.into() };
         self.send_letter(&asker, Content::KeyWithheld(withheld), false).await.map(drop)
     }

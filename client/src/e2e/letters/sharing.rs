@@ -58,7 +58,7 @@ impl Sealer {
             let olm = OlmAccount::load(records, self.client.identity())?;
             self.seal_letter(records, &olm, to, OlmRoute::new_or_newest_session(key.as_deref()), content)
         };
-        let Some((mail, _)) = self.change(seal).await? else { return Ok(false) };
+        let Some((mail, _)) = self.verifier.change(seal).await? else { return Ok(false) };
         Ok(self.client.send_mail(to.room, vec![mail]).await?.is_empty())
     }
 
@@ -83,7 +83,7 @@ impl Sealer {
     /// Claims a one-time key of each recipient with which this device has no Olm session yet.
     pub(crate) async fn claim_keys_for_new_sessions(&self, recipients: &[Recipient]) -> Result<OneTimeKeys, Error> {
         let own = self.client.identity().device_id();
-        let devices_with_session = self.read(sessions::devices_with_session).await?;
+        let devices_with_session = self.verifier.read(sessions::devices_with_session).await?;
         let is_stranger = |to: &&Recipient| to.device != own && !devices_with_session.contains(&to.device);
         let strangers: Vec<&Recipient> = recipients.iter().filter(is_stranger).collect();
 
@@ -167,13 +167,14 @@ impl Sealer {
         }
 
         let place = KeyRecipients::record_name(session_id);
-        self.change(|records| {
-            let Some(mut given) = records.get::<KeyRecipients>(&place)? else { return Ok(()) };
-            told.into_iter().for_each(|device| given.confirm(device, letters.next_message_index));
-            records.put(&place, &given);
-            Ok(())
-        })
-        .await
+        self.verifier
+            .change(|records| {
+                let Some(mut given) = records.get::<KeyRecipients>(&place)? else { return Ok(()) };
+                told.into_iter().for_each(|device| given.confirm(device, letters.next_message_index));
+                records.put(&place, &given);
+                Ok(())
+            })
+            .await
     }
 
     /// Claims a one-time key of each device, to begin an Olm session with. All devices must be of one room.

@@ -49,7 +49,7 @@ impl Sealer {
     /// unless the key store is [on disk](Self::is_lasting).
     #[doc(hidden)]
     pub async fn be_ready(&self) -> Result<(), Error> {
-        if !self.is_lasting().await? {
+        if !self.verifier.is_lasting().await? {
             return Ok(());
         }
         self.ensure_keys_published(&mut *self.state.lock().await).await
@@ -59,7 +59,7 @@ impl Sealer {
     /// [on disk](Self::is_lasting).
     #[doc(hidden)]
     pub async fn collect_letters(&self) -> Result<(), Error> {
-        if !self.is_lasting().await? {
+        if !self.verifier.is_lasting().await? {
             return Ok(());
         }
         let mut state = self.state.lock().await;
@@ -75,18 +75,19 @@ impl Sealer {
         if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
             return Ok(());
         }
-        if !self.is_lasting().await? {
+        if !self.verifier.is_lasting().await? {
             return Ok(());
         }
 
         let offer = async {
-            let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
+            let before = self.verifier.read(|records| OlmAccount::load(records, self.client.identity())).await?;
             let pool = self.fetch_one_time_key_status(&before).await?;
             if before.needs_no_upload(&pool) || before.is_behind(&pool) {
                 state.can_receive_letters = before.needs_no_upload(&pool);
                 return Ok(());
             }
             let made = self
+                .verifier
                 .change(|records| {
                     self.generate_one_time_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None)
                 })
@@ -105,7 +106,7 @@ impl Sealer {
     }
 
     pub(crate) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
-        if !state.can_receive_letters && !self.shared.keys.is_for_backup {
+        if !state.can_receive_letters && !self.verifier.key_store().is_for_backup {
             self.publish_one_time_keys(false).await?;
             state.can_receive_letters = true;
         }
@@ -115,7 +116,7 @@ impl Sealer {
     /// Uploads one-time keys to replace those that other devices have used up. Set `set_back` if the key store is known
     /// to be rolled back, in order to rebuild the Olm account first.
     pub(crate) async fn publish_one_time_keys(&self, set_back: bool) -> Result<(), Error> {
-        self.store().await?.check_lasting()?;
+        self.verifier.store().await?.check_lasting()?;
         let mut evidence = if set_back { RollbackEvidence::NodesHaveLaterMessage } else { RollbackEvidence::None };
         let mut tries = 1;
         while let Some((request, key_summary)) = self.prepare_key_upload(&evidence).await? {
@@ -140,12 +141,13 @@ impl Sealer {
         evidence: &RollbackEvidence,
     ) -> Result<Option<(PublishKeysRequest, KeySummary)>, Error> {
         loop {
-            let before = self.read(|records| OlmAccount::load(records, self.client.identity())).await?;
+            let before = self.verifier.read(|records| OlmAccount::load(records, self.client.identity())).await?;
             let pool = self.fetch_one_time_key_status(&before).await?;
             if *evidence == RollbackEvidence::None && before.needs_no_upload(&pool) {
                 return Ok(None);
             }
             match self
+                .verifier
                 .change(|records| self.generate_one_time_keys(records, &before.key_summary(), &pool, evidence))
                 .await?
             {
@@ -168,16 +170,17 @@ impl Sealer {
     }
 
     async fn mark_keys_published(&self, key_summary: &KeySummary) -> Result<(), Error> {
-        self.change(|records| {
-            let mut olm = OlmAccount::load(records, self.client.identity())?;
-            // Otherwise another program has published the same keys, or has made more and will publish all.
-            if olm.key_summary() == *key_summary {
-                olm.mark_published();
-                olm.save(records);
-            }
-            Ok(())
-        })
-        .await
+        self.verifier
+            .change(|records| {
+                let mut olm = OlmAccount::load(records, self.client.identity())?;
+                // Otherwise another program has published the same keys, or has made more and will publish all.
+                if olm.key_summary() == *key_summary {
+                    olm.mark_published();
+                    olm.save(records);
+                }
+                Ok(())
+            })
+            .await
     }
 
     /// Generates the one-time keys that the nodes lack according to `pool`. The keys are saved before they are
@@ -250,7 +253,7 @@ impl Sealer {
     pub(crate) async fn check_session_rollback(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
         if !state.rollback_checked_rooms.contains(&room) {
             // A room without a session gets a new one, which needs no check.
-            let has_session = self.read(|records| OutboundSession::load(records, room)).await?.is_some();
+            let has_session = self.verifier.read(|records| OutboundSession::load(records, room)).await?.is_some();
             if has_session && self.is_outbound_session_behind(room).await? {
                 self.publish_one_time_keys(true).await?;
             }
@@ -262,15 +265,16 @@ impl Sealer {
     async fn is_outbound_session_behind(&self, room: RoomId) -> Result<bool, Error> {
         let last = self.client.last_sealed(room).await?;
         // Read after the request to the node: another program of this device saves its messages before it sends them.
-        self.read(|records| {
-            let Some(sealing) = OutboundSession::load(records, room)? else { return Ok(false) };
-            Ok(match &last.session_id[..] {
-                [] => false,
-                same if same == sealing.id() => last.index >= sealing.next_index(),
-                other => records.get::<InboundSession>(&InboundSession::record_name(other))?.is_none(),
+        self.verifier
+            .read(|records| {
+                let Some(sealing) = OutboundSession::load(records, room)? else { return Ok(false) };
+                Ok(match &last.session_id[..] {
+                    [] => false,
+                    same if same == sealing.id() => last.index >= sealing.next_index(),
+                    other => records.get::<InboundSession>(&InboundSession::record_name(other))?.is_none(),
+                })
             })
-        })
-        .await
+            .await
     }
 
     /// Reads the mailbox if that is due, and answers key requests. Failures are only logged, so that they do not keep

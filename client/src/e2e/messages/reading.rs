@@ -17,10 +17,11 @@ use super::inbound::{Hex, InboundSession, ReportedMessage};
 use crate::e2e::backup::room_keys;
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::letters::{history, questions};
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;
 use crate::key_store::Records;
+use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode, Received};
 
 /// Largest difference between the clocks of nodes, in milliseconds.
@@ -57,14 +58,14 @@ impl Sealer {
             state.has_key_requests = questions::has_pending_key_requests(records)?;
             Ok(OlmAccount::load(records, self.client.identity())?.read)
         };
-        let read = self.read(look).await?;
+        let read = self.verifier.read(look).await?;
         let ReadMailboxResponse { mail, time_ms } = self.client.read_mailbox(read, 0).await?;
         let Some(last) = mail.last().map(|letter| letter.sequence) else {
             self.download_announced_histories().await?;
             state.letters_read_ms = state.letters_read_ms.max(time_ms);
             return Ok(false);
         };
-        state.has_key_requests |= self.change(|records| self.open_letters(records, &mail)).await?;
+        state.has_key_requests |= self.verifier.change(|records| self.open_letters(records, &mail)).await?;
         self.client.take_mail(last).await?;
         self.download_announced_histories().await?;
         state.missing_keys.clear();
@@ -123,13 +124,13 @@ impl Sealer {
     #[doc(hidden)]
     pub async fn open(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
-        if self.is_pinned_to_other_room(&mut state, &message.subject, message.room_id).await? {
+        if self.verifier.is_pinned_to_other_room(&mut state.rooms, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });
         }
-        if state.signed.is_verified(&message.subject, message.room_id) {
+        if state.rooms.is_signed(&message.subject, message.room_id) {
             return self.open_signed(&mut state, message).await;
         }
-        if !state.rooms.contains_key(&*message.subject) {
+        if state.rooms.encrypted_room(&message.subject).is_none() {
             drop(state);
             // By id, because the subject may stand for another room by now.
             let subject =
@@ -172,7 +173,7 @@ impl Sealer {
             roster.takes_guests_at(message.roster_sequence())
                 && roster.role_and_key_at(&message.user, message.roster_sequence()).is_none()
         };
-        if !state.rosters.get(&message.room_id).is_some_and(is_guest) {
+        if !state.rooms.roster(message.room_id).is_some_and(is_guest) {
             return Ok(false);
         }
         let Ok(user) = message.user.parse() else { return Ok(true) };
@@ -185,9 +186,9 @@ impl Sealer {
             [KeyId::of(key), KeyId::of_device(key, &message.device.0)].map(|id| self.client.has_ended(id))
         };
         let Some(shown) = shown.filter(|key| has_ended(key) == [false; 2]) else { return Ok(true) };
-        Ok(match self.known(&user).await? {
+        Ok(match self.verifier.known(&user).await? {
             Some(known) => known.fingerprint != shown,
-            None => !Box::pin(self.is_certified_guest(user, shown)).await,
+            None => !Box::pin(self.verifier.is_certified_guest(user, shown)).await,
         })
     }
 
@@ -197,8 +198,8 @@ impl Sealer {
         message: &Received,
     ) -> Result<Result<Bytes, Refusal>, Error> {
         let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
-        if !state.rosters.contains_key(&message.room_id) {
-            self.read_roster(state, message.room_id).await?;
+        if state.rooms.roster(message.room_id).is_none() {
+            self.verifier.read_roster(&mut state.rooms, message.room_id).await?;
         }
         let id = session_cache_key(message, &sealed);
         let now_ms = self.client.core.platform.wall_ms();
@@ -219,11 +220,11 @@ impl Sealer {
         let is_of_earlier_epoch = |roster: &Roster| sealed.epoch < roster.epoch();
         let contradicts_roster = match opened {
             Err(Refusal::BadCert | Refusal::GhostSender | Refusal::Forked) => true,
-            Err(Refusal::Stale) => state.rosters.get(&message.room_id).is_some_and(is_of_earlier_epoch),
+            Err(Refusal::Stale) => state.rooms.roster(message.room_id).is_some_and(is_of_earlier_epoch),
             _ => false,
         };
         if contradicts_roster {
-            self.read_roster(state, message.room_id).await?;
+            self.verifier.read_roster(&mut state.rooms, message.room_id).await?;
             opened = open_with_loaded_keys(state, &id, message, &sealed, now_ms);
         }
         if has_keyring {
@@ -259,7 +260,7 @@ impl Sealer {
             if self.load_key(state, message, sealed, is_read).await? {
                 return Ok(None);
             }
-            if !self.is_lasting().await? {
+            if !self.verifier.is_lasting().await? {
                 return Ok(Some(Refusal::KeyPending));
             }
             self.ensure_keys_published(state).await?;
@@ -288,11 +289,12 @@ impl Sealer {
         is_mailbox_read: bool,
     ) -> Result<bool, Error> {
         let name = session_cache_key(message, sealed);
-        let kept =
-            self.read(|records| records.get(&session_record_name(records, &sealed.session_id, &message.device.0)?));
+        let kept = self
+            .verifier
+            .read(|records| records.get(&session_record_name(records, &sealed.session_id, &message.device.0)?));
         let mut kept: Option<InboundSession> = kept.await?;
         if kept.is_none() && is_mailbox_read {
-            kept = self.read(|records| records.get(&InboundSession::record_name(&sealed.session_id))).await?;
+            kept = self.verifier.read(|records| records.get(&InboundSession::record_name(&sealed.session_id))).await?;
         }
         let Some(kept) = kept else { return Ok(false) };
         let reaches = kept.can_decrypt(&sealed.ciphertext);
@@ -354,7 +356,7 @@ impl Sealer {
                 own.device_id()
             ));
         }
-        Ok(match self.is_lasting().await? {
+        Ok(match self.verifier.is_lasting().await? {
             true if self.client.room(message.room_id).await?.keyrings => format!(
                 "The sender, {user} (device {device}), sent the key only in letters, and this device has none. If it should \
                  have, the sender has now been asked, and answers when they next publish to a forward-secret room or with a \
@@ -383,21 +385,22 @@ impl Sealer {
         if seen.is_empty() {
             return Ok(());
         }
-        self.change(|records| {
-            for name in seen {
-                let Some(opening) = state.inbound_sessions.get_mut(&name) else { continue };
-                let place = session_record_name(records, session_id_of_cache_key(&name), opening.device())?;
-                // Another program may have saved the key from an earlier message on.
-                let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
-                if !saved.has_same_owner(opening) {
-                    continue;
+        self.verifier
+            .change(|records| {
+                for name in seen {
+                    let Some(opening) = state.inbound_sessions.get_mut(&name) else { continue };
+                    let place = session_record_name(records, session_id_of_cache_key(&name), opening.device())?;
+                    // Another program may have saved the key from an earlier message on.
+                    let Some(saved) = records.get::<InboundSession>(&place)? else { continue };
+                    if !saved.has_same_owner(opening) {
+                        continue;
+                    }
+                    opening.extend(saved);
+                    records.put(&place, opening);
                 }
-                opening.extend(saved);
-                records.put(&place, opening);
-            }
-            Ok(())
-        })
-        .await
+                Ok(())
+            })
+            .await
     }
 }
 
@@ -468,7 +471,7 @@ fn open_with_loaded_keys(
     now_ms: u64,
 ) -> Result<Bytes, Refusal> {
     let read_from = state.read_range_start(message.room_id, message.roster_sequence());
-    let (Some(opening), Some(roster)) = (state.inbound_sessions.get_mut(id), state.rosters.get(&message.room_id))
+    let (Some(opening), Some(roster)) = (state.inbound_sessions.get_mut(id), state.rooms.roster(message.room_id))
     else {
         return Err(Refusal::KeyPending);
     };

@@ -1,12 +1,9 @@
-//! Signed plaintext rooms. A reader pins such a room like an encrypted one, so that a node cannot pass it off as
-//! unsigned, and verifies each message against the room's roster.
+//! Verifies each message of a signed plaintext room against the room's roster.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::message_signature::Content;
-use unibus_proto::reason::phrase::NODE_LIES;
-use unibus_proto::subject::Subject;
 use unibus_proto::v1::{MessageSignature, RoomRole};
 use unibus_trust::{Roster, verify_message};
 
@@ -15,10 +12,8 @@ use super::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;
-use crate::{Error, ErrorCode, Reason, Received};
+use crate::{Error, Received};
 
-/// The name prefix of the key store's records that remember which signed room each subject belongs to.
-pub(crate) const RECORD_PREFIX: &str = "signed/";
 /// The maximum number of publisher runs (series of messages that one publisher has numbered) that a reader remembers to
 /// detect replays. The oldest run is forgotten first.
 const PUBLISHER_RUNS_MAX: usize = 1_024;
@@ -26,17 +21,11 @@ const PUBLISHER_RUNS_MAX: usize = 1_024;
 /// small window suffices, because only concurrent calls of one publisher reorder its messages.
 const REPLAY_WINDOW_MESSAGES: usize = 256;
 
-/// Returns the name of the key store's record that remembers which signed room `subject` belongs to.
-pub(crate) fn signed_pin_record_name(subject: &str) -> String {
-    format!("{RECORD_PREFIX}{subject}")
-}
-
 type PublisherRunId = (RoomId, DeviceId, u64);
 
-/// The signed rooms that a reader has verified, and the messages that it has seen there.
+/// The messages that a reader has seen in signed rooms.
 #[derive(Default)]
 pub(crate) struct SignedRooms {
-    pub subjects: BTreeMap<String, RoomId>,
     /// The sequences of the newest messages of each publisher instance (a run). The inner map's key is the counter that
     /// the publisher has signed with the message.
     sequences_by_run: BTreeMap<PublisherRunId, BTreeMap<u64, u64>>,
@@ -44,11 +33,6 @@ pub(crate) struct SignedRooms {
 }
 
 impl SignedRooms {
-    /// Returns whether `subject` was verified to belong to the signed room `room`.
-    pub fn is_verified(&self, subject: &str, room: RoomId) -> bool {
-        self.subjects.get(subject) == Some(&room)
-    }
-
     /// Remembers a message's sequence, and returns whether the message is a replay: it was seen at another sequence, or
     /// is ephemeral and was seen before.
     fn is_replay(&mut self, message: &Received, signature: &MessageSignature) -> bool {
@@ -81,53 +65,6 @@ impl SignedRooms {
 }
 
 impl Sealer {
-    /// Checks room `id` against the signed room that this device remembers under `subject`, if any. Fails if the nodes
-    /// report a different or an unsigned room, unless an admin has replaced the remembered one. `is_signed` is what the
-    /// nodes claim about room `id`. Returns whether the device already remembers room `id`.
-    pub(crate) async fn check_signed_room_pin(
-        &self,
-        state: &mut SealerState,
-        subject: &Subject,
-        id: RoomId,
-        is_signed: bool,
-    ) -> Result<bool, Error> {
-        let node_lie_error = |what: String| {
-            let message = format!(
-                "{subject}: {what}. This means that {NODE_LIES} (it is faulty or compromised), and could forge \
-                 messages; use another node, and tell the cluster's admins"
-            );
-            Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
-        };
-        let is_proven = |roster: &Roster| roster.policy().sign && roster.subject() == subject.as_str();
-        if is_signed != state.rosters.get(&id).is_some_and(is_proven) {
-            return node_lie_error(format!(
-                "a node describes room {id} differently than the room's creator has signed it"
-            ));
-        }
-
-        let place = signed_pin_record_name(subject.as_str());
-        let stored: Option<String> = match self.store().await?.exists() {
-            true => self.read(|records| records.get(&place)).await?,
-            false => None,
-        };
-        let known = stored.and_then(|id| id.parse().ok()).or(state.signed.subjects.get(subject.as_str()).copied());
-        match known {
-            None => Ok(false),
-            Some(known) if known == id && is_signed => Ok(true),
-            Some(known) if known != id && self.unpin_if_replaced(state, subject.as_str(), known, id).await? => {
-                Ok(false)
-            }
-            Some(known) => {
-                let kind = if is_signed { "signed" } else { "unsigned" };
-                node_lie_error(format!(
-                    "when this device last used this subject, it was the signed room {known}, but a node now reports the \
-                     {kind} room {id}, without a signature of an admin who removed the original room (if an admin of the \
-                     cluster has removed it with --force, run: unibusctl room accept-new {subject})"
-                ))
-            }
-        }
-    }
-
     /// Verifies the signature of a message in a signed plaintext room. Removes the signature header from a valid
     /// message, and the body from an invalid one.
     pub(crate) async fn open_signed(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
@@ -135,11 +72,11 @@ impl Sealer {
             return self.open_firing(state, message).await;
         }
         let cluster = self.client.cluster_id();
-        let mut verified = verify_message_signature(cluster, state.rosters.get(&message.room_id), &message);
+        let mut verified = verify_message_signature(cluster, state.rooms.roster(message.room_id), &message);
         // The members may have changed since they were read: a program need not pass on every change.
         if matches!(verified, Err(Refusal::GhostSender)) {
-            self.read_roster(state, message.room_id).await?;
-            verified = verify_message_signature(cluster, state.rosters.get(&message.room_id), &message);
+            self.verifier.read_roster(&mut state.rooms, message.room_id).await?;
+            verified = verify_message_signature(cluster, state.rooms.roster(message.room_id), &message);
         }
         let now_ms = self.client.core.platform.wall_ms();
         let refusal = match verified {

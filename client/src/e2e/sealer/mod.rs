@@ -2,69 +2,40 @@
 //! sessions.
 
 pub(super) mod room;
+mod trust;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use serde::Serialize;
 use tokio::sync::Mutex;
-use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
-use unibus_trust::Roster;
 
 use crate::e2e::keyrings::tickets::KeyringCache;
-use crate::e2e::keyrings::writer::WritingKeyring;
+use crate::e2e::keyrings::writer::WritingKeyrings;
 use crate::e2e::letters::publishing::ReadersCheck;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::reading::MissingKey;
-use crate::e2e::messages::signed::{SignedRooms, signed_pin_record_name};
+use crate::e2e::messages::signed::SignedRooms;
 use crate::e2e::state::firings::SeenFirings;
 use crate::error::refusal::Refusal;
-use crate::key_store::{KeyStore, Records, Store};
-use crate::trust::audience::Audience;
+use crate::key_store::KeyStore;
 use crate::trust::file::Trust;
-use crate::trust::people::GuestCache;
-use crate::{Client, Error, ErrorCode, RoomCreation, RosterChange, Situation};
+use crate::trust::rooms::VerifiedRooms;
+use crate::trust::verifier::{LookupPurpose, Verifier};
+use crate::{Client, Error, Received, RosterChange, Situation};
 
 /// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
 /// to trust. Any number of sealers of a device may run at once, even in different programs.
 pub struct Sealer {
-    pub(crate) client: Client,
-    pub(crate) shared: Arc<SharedByForks>,
-    pub(crate) state: Arc<Mutex<SealerState>>,
-}
-
-/// The encryption state that all readers and publishers of this program share. Each of them has a sealer of its own,
-/// made with [`Sealer::fork`].
-pub(crate) struct SharedByForks {
-    pub(crate) keys: KeyStore,
-    pub(crate) trust: Trust,
-    pub(crate) store: OnceLock<Store>,
-    /// The stored keyring with which this device writes in each room.
-    pub(crate) writing_keyrings: parking_lot::Mutex<BTreeMap<RoomId, Arc<WritingKeyring>>>,
-    /// The verified creation events of the rooms whose creators have passed [the check](Sealer::check_creator) of their
-    /// right to create the room.
-    pub(crate) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
-    pub(crate) certified_guest_cache: parking_lot::Mutex<GuestCache>,
-    /// The highest history number that the nodes have reported to this program with a room's membership. The number
-    /// changes with each restore of the cluster from a backup.
-    pub(crate) history: AtomicU64,
-    /// The number of times that this program has updated the key store's record of any room's membership history.
-    pub(crate) roster_save_count: AtomicU64,
-}
-
-/// The use for which a room is looked up, which determines the checks and the keys that are needed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LookupPurpose {
-    Read,
-    Publish,
-    /// The room is looked up in order to read or write its key-value entries, locks and schedules.
-    State,
+    pub(super) client: Client,
+    pub(super) verifier: Verifier,
+    pub(super) writers: Arc<WritingKeyrings>,
+    pub(super) state: Arc<Mutex<SealerState>>,
 }
 
 #[derive(Default)]
@@ -75,17 +46,9 @@ pub(crate) struct SealerState {
     pub(crate) has_offered_keys: bool,
     /// The last time at which the mailbox was found empty, by a node's clock, in milliseconds since the Unix epoch.
     pub(crate) letters_read_ms: u64,
-    /// For each subject, the id of the encrypted room that this device has verified and remembers under it.
-    pub(crate) rooms: BTreeMap<String, RoomId>,
+    pub(crate) rooms: VerifiedRooms,
     pub(crate) signed: SignedRooms,
-    /// The verified rosters, which agree with everything that this device has seen before.
-    pub(crate) rosters: BTreeMap<RoomId, Roster>,
-    /// For each room, the hash of the newest membership event that may have taken a right away (the
-    /// [anchor](Roster::anchor)), as of this program's last comparison with the key store.
-    pub(crate) compared_anchors: BTreeMap<RoomId, [u8; 32]>,
-    /// The verified devices that may read a room, fetched together with the room's lookup. They are kept until the
-    /// first publish needs them.
-    pub(crate) audience: Option<Audience>,
+
     pub(crate) reader_checks: BTreeMap<RoomId, ReadersCheck>,
     /// The cached sessions for decrypting messages, by session id and sending device (see
     /// [`session_cache_key`](super::messages::reading::session_cache_key)).
@@ -139,33 +102,30 @@ impl Sealer {
     /// Makes the sealer refuse rooms and users that contradict a trust file.
     #[doc(hidden)]
     pub fn trusting(self, trust: Trust) -> Self {
-        Self::of(self.client, self.shared.keys.clone(), trust)
+        Self::of(self.client, self.verifier.key_store().clone(), trust)
     }
 
     /// Makes the sealer use another key store.
     pub(crate) fn with_key_store(self, keys: KeyStore) -> Self {
-        Self::of(self.client, keys, self.shared.trust.clone())
+        Self::of(self.client, keys, self.verifier.trust_file().clone())
     }
 
     fn of(client: Client, keys: KeyStore, trust: Trust) -> Self {
-        let shared = SharedByForks {
-            keys,
-            trust,
-            store: OnceLock::new(),
-            writing_keyrings: parking_lot::Mutex::default(),
-            accepted_creations: parking_lot::Mutex::default(),
-            certified_guest_cache: parking_lot::Mutex::default(),
-            history: AtomicU64::new(0),
-            roster_save_count: AtomicU64::new(0),
-        };
-        Self { client, shared: Arc::new(shared), state: Arc::default() }
+        let writers = Arc::<WritingKeyrings>::default();
+        let verifier = Verifier::new(client.clone(), keys, trust, writers.clone());
+        Self { client, verifier, writers, state: Arc::default() }
     }
 
     /// Returns a sealer for another reader or publisher of this program. It shares the key store and the keyrings for
     /// writing, but keeps its own record of seen messages.
     #[doc(hidden)]
     pub fn fork(&self) -> Self {
-        Self { client: self.client.clone(), shared: self.shared.clone(), state: Arc::default() }
+        Self {
+            client: self.client.clone(),
+            verifier: self.verifier.clone(),
+            writers: self.writers.clone(),
+            state: Arc::default(),
+        }
     }
 
     /// Returns the client of the device for which this sealer encrypts and decrypts.
@@ -173,47 +133,8 @@ impl Sealer {
         &self.client
     }
 
-    /// Returns this device's key store for the cluster. Signs in first if the cluster's id is not known yet.
-    pub(crate) async fn store(&self) -> Result<&Store, Error> {
-        if self.client.cluster_id() == ClusterId::default() {
-            self.client.who_am_i().await?;
-        }
-        let cluster = self.client.cluster_id();
-        self.shared.trust.check_cluster(cluster)?;
-        if let Some(store) = self.shared.store.get() {
-            return Ok(store);
-        }
-        let store = Box::pin(self.shared.keys.of(&self.client.core.platform, self.client.identity(), cluster)).await?;
-        Ok(self.shared.store.get_or_init(|| store))
-    }
-
-    /// Returns whether the key store is on disk, and so outlives this program. Without such a store, the program does
-    /// not receive the keys that other devices send to it directly.
-    #[doc(hidden)]
-    pub async fn is_lasting(&self) -> Result<bool, Error> {
-        Ok(self.store().await?.unwritable()?.is_none())
-    }
-
-    /// Reads records of the key store in one transaction. See [`Store::read`].
-    pub(crate) async fn read<T>(&self, read: impl FnOnce(&Records<'_>) -> Result<T, Error>) -> Result<T, Error> {
-        self.store().await?.read(&self.client.core.platform, read).await
-    }
-
-    /// Changes records of the key store in one transaction. See [`Store::change`].
-    pub(crate) async fn change<T>(
-        &self,
-        change: impl FnOnce(&mut Records<'_>) -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        self.store().await?.change(&self.client.core.platform, change).await
-    }
-
-    /// Saves one record in the key store.
-    pub(crate) async fn put(&self, place: &str, value: &impl Serialize) -> Result<(), Error> {
-        self.change(|records| {
-            records.put(place, value);
-            Ok(())
-        })
-        .await
+    pub(crate) fn verifier(&self) -> &Verifier {
+        &self.verifier
     }
 
     /// Looks up and verifies the room of a subject, and returns its id if it is encrypted. A subject that belonged to
@@ -233,8 +154,10 @@ impl Sealer {
         purpose: LookupPurpose,
     ) -> Result<Option<RoomId>, Error> {
         let mut state = self.state.lock().await;
-        let Some(id) = self.verify_room(&mut state, subject, room, purpose).await? else { return Ok(None) };
-        if !state.rosters[&id].uses_keyrings() {
+        let Some(id) = self.verifier.verify_room(&mut state.rooms, subject, room, purpose).await? else {
+            return Ok(None);
+        };
+        if !state.rooms[id].uses_keyrings() {
             self.ensure_keys_published(&mut state).await.map_err(|error| name_room_in_error(error, subject))?;
         } else if purpose == LookupPurpose::Read {
             self.publish_one_time_keys_if_first(&mut state).await?;
@@ -242,49 +165,10 @@ impl Sealer {
         Ok(Some(id))
     }
 
-    /// Verifies the room that a node reports for a subject, against the room's signed membership history and against
-    /// what this device remembers. Then remembers the room as trusted. Returns the room's id if it is encrypted.
-    pub(crate) async fn verify_room(
-        &self,
-        state: &mut SealerState,
-        subject: &Subject,
-        room: &v1::Room,
-        purpose: LookupPurpose,
-    ) -> Result<Option<RoomId>, Error> {
-        let id =
-            RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
-        self.check_creator(subject, id, room.policy.unwrap_or_default()).await?;
-        if let Some(Err(error)) = state.rosters.get(&id).map(|roster| self.check_accepted_creation(id, roster)) {
-            state.drop_roster(id);
-            return Err(error);
-        }
-
-        let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
-        if is_encrypted && !state.rosters.contains_key(&id) {
-            // The audience brings the roster along, which saves a new publisher a round trip.
-            match room.keyrings && purpose == LookupPurpose::Publish {
-                true => state.audience = Some(self.read_audience(state, id).await?),
-                false => self.read_roster(state, id).await?,
-            }
-        }
-        let is_signed = !is_encrypted && room.policy.is_some_and(|policy| policy.sign);
-        if is_signed && !state.rosters.contains_key(&id) {
-            self.read_roster(state, id).await?;
-        }
-        // A publisher loses nothing if it takes a signed room for another kind, so it is spared the look at the store.
-        let is_checked = is_signed || purpose != LookupPurpose::Publish;
-        let was_pinned = is_checked && self.check_signed_room_pin(state, subject, id, is_signed).await?;
-        self.check_and_pin_room(state, subject, id, is_encrypted).await?;
-        if !is_encrypted && purpose != LookupPurpose::Read {
-            Box::pin(self.check_plaintext_successor(subject, id)).await?;
-        }
-        if is_signed {
-            if !was_pinned {
-                self.put(&signed_pin_record_name(subject.as_str()), &id.to_string()).await?;
-            }
-            state.signed.subjects.insert(subject.to_string(), id);
-        }
-        Ok(is_encrypted.then_some(id))
+    /// Returns whether this sealer remembers a different room under the subject of `message` than the room that the
+    /// message came from.
+    pub(crate) async fn knows_other_room(&self, message: &Received) -> bool {
+        self.state.lock().await.rooms.encrypted_room(&message.subject).is_some_and(|known| known != message.room_id)
     }
 
     /// Prepares to receive the keys of the rooms that a filter selects, if some are encrypted.
@@ -308,34 +192,6 @@ impl Sealer {
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
         state.extend_read_range(change.room_id, change.sequence.0);
-        if self.is_pinned_to_other_room(&mut state, &change.subject, change.room_id).await? {
-            return Ok(Some(Refusal::Misbound));
-        }
-        if !state.rooms.contains_key(&*change.subject) && !state.signed.is_verified(&change.subject, change.room_id) {
-            return Ok(None);
-        }
-        let stands = |state: &SealerState| {
-            state
-                .rosters
-                .get(&change.room_id)
-                .is_some_and(|roster| roster.confirms_change(&change.entry, change.sequence))
-        };
-        if let Some(roster) = state.rosters.get_mut(&change.room_id)
-            && change.event.as_ref().is_some_and(|event| event.height == roster.next_height())
-        {
-            roster.extend(vec![change.entry.clone()]).ok();
-        }
-        if !stands(&state) {
-            self.read_roster(&mut state, change.room_id).await?;
-        } else if state.has_new_anchor(change.room_id) {
-            self.check_roster(&mut state, change.room_id, None).await?;
-        }
-        if !stands(&state) {
-            return Ok(Some(Refusal::Forged));
-        }
-        if state.rosters.get(&change.room_id).is_some_and(Roster::is_closed) {
-            self.unpin_room(&mut state, &change.subject, change.room_id).await?;
-        }
-        Ok(None)
+        self.verifier.verify_change(&mut state.rooms, change).await
     }
 }

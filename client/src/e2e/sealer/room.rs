@@ -4,9 +4,10 @@ use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1;
 
-use super::{LookupPurpose, Sealer};
+use super::Sealer;
 use crate::Error;
 use crate::e2e::digest::Digester;
+use crate::trust::verifier::LookupPurpose;
 
 /// A [`Sealer`] that is bound to one encrypted room. Clones share all state.
 ///
@@ -27,8 +28,7 @@ impl RoomSealer {
     /// Restricts `sealer` to one encrypted room that it has already looked up and verified. The result shares its state
     /// with `sealer`.
     pub fn new(sealer: &Sealer, room: RoomId) -> Self {
-        let Sealer { client, shared, state } = sealer;
-        Self { sealer: Sealer { client: client.clone(), shared: shared.clone(), state: state.clone() }, room }
+        Self { sealer: Sealer { state: sealer.state.clone(), ..sealer.fork() }, room }
     }
 
     /// Verifies the room that a node has just named for a subject. Returns `None` if it is a plaintext room.

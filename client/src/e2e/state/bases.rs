@@ -92,8 +92,8 @@ impl HighestBases {
     /// Discards the cached revisions that detect rollbacks, if another program has [reset](Self::forget) the room's
     /// rollback protection in the key store. Returns the number of resets so far.
     pub async fn refresh(&self, sealer: &Sealer) -> Result<u64, Error> {
-        if sealer.store().await?.exists() {
-            self.advance_generation(sealer.read(|records| self.saved_generation(records)).await?);
+        if sealer.verifier.store().await?.exists() {
+            self.advance_generation(sealer.verifier.read(|records| self.saved_generation(records)).await?);
         }
         Ok(self.generation())
     }
@@ -115,10 +115,12 @@ impl HighestBases {
         if let Some(known) = self.in_memory.lock().highest.get(key) {
             return Ok(*known);
         }
-        let saved = match sealer.store().await?.exists() {
-            true => {
-                sealer.read(|records| records.get(&format!("{}{key}", self.record_prefix))).await?.unwrap_or_default()
-            }
+        let saved = match sealer.verifier.store().await?.exists() {
+            true => sealer
+                .verifier
+                .read(|records| records.get(&format!("{}{key}", self.record_prefix)))
+                .await?
+                .unwrap_or_default(),
             false => ValueRank::default(),
         };
         raise_basis(&mut self.in_memory.lock().highest, key, saved);
@@ -135,7 +137,8 @@ impl HighestBases {
             }
             Ok(saved)
         };
-        let mut bases = if sealer.store().await?.exists() { sealer.read(load).await? } else { BTreeMap::new() };
+        let mut bases =
+            if sealer.verifier.store().await?.exists() { sealer.verifier.read(load).await? } else { BTreeMap::new() };
         let known = self.in_memory.lock();
         for (key, basis) in known.highest.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix)) {
             raise_basis(&mut bases, key, *basis);
@@ -163,7 +166,7 @@ impl HighestBases {
             known.saved_at = Some(now);
             (known.generation, std::mem::take(&mut known.unsaved))
         };
-        if !sealer.is_lasting().await? {
+        if !sealer.verifier.is_lasting().await? {
             return Ok(());
         }
         let save = |records: &mut Records<'_>| {
@@ -181,7 +184,7 @@ impl HighestBases {
             }
             Ok(())
         };
-        sealer.change(save).await
+        sealer.verifier.change(save).await
     }
 
     /// Resets the room's rollback protection: forgets the highest revision of every key, and counts the reset as a new
@@ -193,7 +196,7 @@ impl HighestBases {
             records.put(&self.generation_record_name, &generation);
             Ok(generation)
         };
-        self.advance_generation(sealer.change(forget).await?);
+        self.advance_generation(sealer.verifier.change(forget).await?);
         Ok(())
     }
 }

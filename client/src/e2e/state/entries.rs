@@ -15,12 +15,14 @@ use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, S
 use unibus_trust::{Roster, verify_bundle};
 
 use crate::e2e::keyrings::giving::SharedState;
-use crate::e2e::keyrings::keyring::{Keyring, ReaderKey, derive_schedule_terms};
+use crate::e2e::keyrings::keyring::{Keyring, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
-use crate::e2e::sealer::{LookupPurpose, Sealer, SealerState};
+use crate::e2e::sealer::{Sealer, SealerState};
 use crate::error::refusal::Refusal;
 use crate::transport::platform::random;
+use crate::trust::acquaintance::ReaderKey;
 use crate::trust::rosters;
+use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode};
 
 /// A verified key, lock or schedule: its plaintext body, and the user key of its author.
@@ -50,7 +52,7 @@ pub(crate) struct StateSealer {
     writer: tokio::sync::Mutex<Option<Arc<StateWriter>>>,
     renewals: AtomicU64,
     /// The last check that the key store knows no newer membership change than this program. Holds the monotonic time
-    /// of the check, and the value of `SharedByForks::roster_save_count` then.
+    /// of the check, and the value of `Verifier::roster_save_count` then.
     last_store_check: parking_lot::Mutex<Option<(Duration, u64)>>,
 }
 
@@ -58,8 +60,8 @@ impl StateSealer {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
     pub async fn of(sealer: Sealer, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
         let mut state = sealer.state.lock().await;
-        let encrypted = sealer.verify_room(&mut state, subject, found, LookupPurpose::State).await?;
-        let room = encrypted.or(state.signed.subjects.get(subject.as_str()).copied());
+        let encrypted = sealer.verifier.verify_room(&mut state.rooms, subject, found, LookupPurpose::State).await?;
+        let room = encrypted.or(state.rooms.signed_room(subject.as_str()));
         drop(state);
         let is_encrypted = encrypted.is_some();
         Ok(room.map(|room| Self {
@@ -85,8 +87,8 @@ impl StateSealer {
     /// them. See [`Sealer::share_state`].
     pub async fn share(&self) -> Result<SharedState, Error> {
         let mut state = self.sealer.state.lock().await;
-        self.sealer.load_roster(&mut state, self.room).await?;
-        self.sealer.share_state(&mut state, self.room).await
+        self.sealer.verifier.load_roster(&mut state.rooms, self.room).await?;
+        self.sealer.share_state(&mut state.rooms, self.room).await
     }
 
     /// Signs the body of a key-value entry, lock or schedule together with its metadata, and encrypts the body if the
@@ -112,8 +114,8 @@ impl StateSealer {
             content.body = keyring.seal_entry(place, &content.body, random(&client.core.platform));
         } else {
             let mut state = self.sealer.state.lock().await;
-            self.sealer.load_roster(&mut state, self.room).await?;
-            terms.roster_hash = state.rosters[&self.room].head();
+            self.sealer.verifier.load_roster(&mut state.rooms, self.room).await?;
+            terms.roster_hash = state.rooms[self.room].head();
             content.actor = Some(client.identity().actor_proof(place.cluster));
         }
         content.terms = Some(terms);
@@ -150,12 +152,12 @@ impl StateSealer {
         let now_ms = self.sealer.client.core.platform.wall_ms();
         let is_current = |writer: &Arc<StateWriter>| {
             let has_head =
-                state.rosters.get(&self.room).is_some_and(|it| it.head() == writer.keyring.terms().roster_hash);
+                state.rooms.roster(self.room).is_some_and(|it| it.head() == writer.keyring.terms().roster_hash);
             has_head && writer.readers.iter().all(|reader| reader.expires_ms == 0 || reader.expires_ms > now_ms)
         };
         let current = writer.take().filter(is_current);
         let next = match current {
-            Some(current) if !self.is_roster_outdated(&state.rosters[&self.room]).await? => current,
+            Some(current) if !self.is_roster_outdated(&state.rooms[self.room]).await? => current,
             _ => self.derive_state_writer(&mut state).await?,
         };
         Ok(writer.insert(next).clone())
@@ -166,13 +168,14 @@ impl StateSealer {
     /// removal by this program is noticed at once, and one by another program within a second.
     async fn is_roster_outdated(&self, roster: &Roster) -> Result<bool, Error> {
         let now = self.sealer.client.core.platform.now();
-        let saved = self.sealer.shared.roster_save_count.load(Ordering::Relaxed);
+        let saved = self.sealer.verifier.roster_save_count();
         let last_store_check = *self.last_store_check.lock();
         if last_store_check.is_some_and(|(at, saved_then)| saved_then == saved && now < at + STORE_CHECK_INTERVAL) {
             return Ok(false);
         }
 
-        let is_behind = self.sealer.read(|records| rosters::is_roster_behind_pins(records, self.room, roster)).await?;
+        let is_behind =
+            self.sealer.verifier.read(|records| rosters::is_roster_behind_pins(records, self.room, roster)).await?;
         *self.last_store_check.lock() = (!is_behind).then_some((now, saved));
         Ok(is_behind)
     }
@@ -186,13 +189,13 @@ impl StateSealer {
             );
             Error::new(ErrorCode::Invalid, message)
         };
-        let audience = self.sealer.read_audience(state, self.room).await?;
-        if !state.rosters[&self.room].uses_keyrings() {
+        let audience = self.sealer.verifier.read_audience(&mut state.rooms, self.room).await?;
+        if !state.rooms[self.room].uses_keyrings() {
             return Err(no_keyrings());
         }
         let keyring =
             self.sealer.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms }, 0)?;
-        let shares_history = state.rosters[&self.room].policy().share_history;
+        let shares_history = state.rooms[self.room].policy().share_history;
         Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
     }
 
@@ -208,7 +211,7 @@ impl StateSealer {
         let mut writer = self.writer.lock().await;
         let mut state = self.sealer.state.lock().await;
         if !self.is_encrypted {
-            return self.sealer.read_roster(&mut state, self.room).await;
+            return self.sealer.verifier.read_roster(&mut state.rooms, self.room).await;
         }
         if self.renewals() != renewals_before {
             return Ok(());
@@ -218,7 +221,7 @@ impl StateSealer {
         self.sealer.put_keyring(&renewed.keyring, &renewed.readers).await?;
         self.renewals.fetch_add(1, Ordering::Relaxed);
         self.sealer.back_up_keyring(&renewed.keyring).await;
-        self.sealer.share_state(&mut state, self.room).await.map(drop)
+        self.sealer.share_state(&mut state.rooms, self.room).await.map(drop)
     }
 
     /// Returns whether an entry is encrypted for the room's current readers, so that it need not be encrypted again.
@@ -252,10 +255,6 @@ impl StateSealer {
 }
 
 impl Sealer {
-    async fn load_roster(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
-        if state.rosters.contains_key(&room) { Ok(()) } else { self.read_roster(state, room).await }
-    }
-
     /// Verifies and decrypts a key-value entry, lock or schedule. The device that the nodes name as its author must
     /// have signed the entry. That device's user must have had the right to publish, as of the membership event that
     /// the entry names.
@@ -265,7 +264,7 @@ impl Sealer {
         room: RoomId,
         entry: &StateEntry,
     ) -> Result<Result<VerifiedEntry, Refusal>, Error> {
-        self.load_roster(state, room).await?;
+        self.verifier.load_roster(&mut state.rooms, room).await?;
         let place = Place { cluster: self.client.cluster_id(), room, kind: entry.kind(), name: &entry.name };
         let (Some(content), Ok(user)) = (&entry.content, entry.user.parse::<Handle>()) else {
             return Ok(Err(Refusal::Forged));
@@ -273,7 +272,7 @@ impl Sealer {
         let no_terms = StateTerms::default();
         let terms = content.terms.as_ref().unwrap_or(&no_terms);
 
-        let signed = if !state.rosters[&room].policy().encrypt {
+        let signed = if !state.rooms[room].policy().encrypt {
             verify_signed_entry(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
         } else if terms.keyring_id.is_empty() {
             Err(Refusal::NotEncrypted)
@@ -288,10 +287,10 @@ impl Sealer {
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        if !state.rosters[&room].contains(&event) {
-            self.read_roster(state, room).await?;
+        if !state.rooms[room].contains(&event) {
+            self.verifier.read_roster(&mut state.rooms, room).await?;
         }
-        Ok(match state.rosters[&room].role_and_key_after(&user, &event) {
+        Ok(match state.rooms[room].role_and_key_after(&user, &event) {
             Some((role, pinned)) if role >= RoomRole::Member && pinned == author.fingerprint => Ok(author),
             _ => Err(Refusal::GhostSender),
         })

@@ -126,7 +126,7 @@ impl Sealer {
         message: &Received,
     ) -> Result<Result<Bytes, Refusal>, Error> {
         let room = message.room_id;
-        let is_encrypted = !state.signed.is_verified(&message.subject, room);
+        let is_encrypted = !state.rooms.is_signed(&message.subject, room);
         let Some((entry, due_ms)) = parse_firing(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
         let author = match self.open_entry(state, room, &entry).await? {
             Ok(author) => author,
@@ -134,13 +134,13 @@ impl Sealer {
         };
 
         let may_publish = |state: &SealerState| {
-            let roster = &state.rosters[&room];
+            let roster = &state.rooms[room];
             let standing = roster.role_and_key_at(&message.user, message.sequence.0);
             standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
                 && !roster.has_ended_device(&message.device.0, message.sequence.0)
         };
         if !may_publish(state) {
-            self.read_roster(state, room).await?;
+            self.verifier.read_roster(&mut state.rooms, room).await?;
         }
         if !may_publish(state) {
             return Ok(Err(Refusal::GhostSender));
@@ -154,14 +154,14 @@ impl Sealer {
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let place_in = |state: &SealerState| Position::of(message, state.rosters[&room].history());
+        let place_in = |state: &SealerState| Position::of(message, state.rooms[room].history());
         let is_replay = |state: &mut SealerState| {
             let place = place_in(state);
             state.seen_firings.is_replay(occurrence, place)
         };
         // A restore that has lost a firing makes it fire again, and the roster tells of that restore.
         if is_replay(state) {
-            self.read_roster(state, room).await?;
+            self.verifier.read_roster(&mut state.rooms, room).await?;
         }
         if is_replay(state) {
             // A rollback of all disks does the same, and only the position of the first firing tells of it.

@@ -8,12 +8,12 @@ use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity};
 use crate::e2e::Refusal;
-use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring, ReaderKey};
+use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring};
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::key_store::KeyStore;
 use crate::transport::platform::test_platform;
-use crate::trust::acquaintance::VerifiedDevices;
+use crate::trust::acquaintance::{ReaderKey, VerifiedDevices};
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();
