@@ -1,4 +1,4 @@
-"""Publishes and subscribes from Python through the Rust SDK. It needs only libunibus.so (`cargo build --release`).
+"""Publishes and subscribes from Python through the Rust SDK. It needs only libunibus.so, from the crate unibus-c.
 
     from unibus import Client
     client = Client("bob.identity", "client-ca.crt", "n1:7400,n2:7400,n3:7400", "keys")

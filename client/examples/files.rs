@@ -1,4 +1,4 @@
-//! Stores `report.pdf` and fetches it as `fetched.pdf`: `cargo run --example files`.
+//! Stores `report.pdf` and fetches it as `fetched.pdf`: `cargo run -p unibus-client --example files`.
 //!
 //! It needs the profile `dev` and the room `team.chat`.
 

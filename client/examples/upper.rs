@@ -1,4 +1,4 @@
-//! Serves requests and sends one to itself: `cargo run --example upper`.
+//! Serves requests and sends one to itself: `cargo run -p unibus-client --example upper`.
 //!
 //! It needs the profile `dev` and the room `rpc.upper`.
 

@@ -1,4 +1,4 @@
-//! Works on the jobs of a consumer until Ctrl-C: `cargo run --example worker`.
+//! Works on the jobs of a consumer until Ctrl-C: `cargo run -p unibus-client --example worker`.
 //!
 //! It needs the profile `dev`, and the room `builds.web`.
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use futures::future::join;
 
+use unibus_macros::compiled_once;
+
 use crate::bus::closing::Closing;
 use crate::publish::pending::PendingPublishes;
 use crate::request::dispatcher::InvitationWindow;
@@ -18,6 +20,7 @@ pub fn time_after_handlers(timeout: Duration, waited: Duration) -> Duration {
     timeout.saturating_sub(waited).max(timeout.min(FINAL_STEPS_TIME))
 }
 
+#[compiled_once]
 impl Unibus {
     /// Ends the work of this bus and its clones. Call it before the program ends. Clones of the bus stay usable.
     ///
@@ -68,6 +71,7 @@ impl Unibus {
         finished.and(flushed).and(settled.unwrap_or_else(|| Err(unanswered_error(deadline))))
     }
 
+    #[compiled_once]
     pub(crate) async fn close_outboxes(&self, deadline: Duration) -> Result<(), Error> {
         let core = &self.client.core;
         let closing = core.shared::<Closing>();

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, Upload};
@@ -104,14 +105,14 @@ pub fn keep_protocol_headers(mut builder: PublisherBuilder) -> PublisherBuilder 
 ///
 /// The check costs no lookup: `check` gets the room as it was when the first request opened it. It may be called
 /// several times, and its last call is for the room that the reply comes from.
-pub async fn request_if(
-    bus: &Unibus,
-    room: &str,
-    check: impl Fn(&Room) -> Result<(), Error>,
+pub fn request_if<'a>(
+    bus: &'a Unibus,
+    room: &'a str,
+    check: &'a (dyn Fn(&Room) -> Result<(), Error> + Sync),
     question: Message,
     patience: Duration,
-) -> Result<Reply, Error> {
-    bus.request_if(room, check, question, patience, |_| {}).await
+) -> BoxFuture<'a, Result<Reply, Error>> {
+    Box::pin(bus.request_if(room, check, question, patience, |_| {}))
 }
 
 /// Runs the future `calls` with a deadline for the retries of all RPCs in it. The deadline is the one that a fetch or a

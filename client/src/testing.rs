@@ -21,6 +21,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use serde::Deserialize;
+use unibus_macros::compiled_once;
 use unibus_proto::files::{CredentialBundle, Identity};
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
@@ -269,6 +270,7 @@ pub struct Sandbox {
     bundles: tokio::sync::Mutex<BTreeMap<String, Zeroizing<String>>>,
 }
 
+#[compiled_once]
 impl Sandbox {
     fn new(admin: CredentialBundle, prefix: String) -> Self {
         Self { admin, prefix, bundles: tokio::sync::Mutex::default() }

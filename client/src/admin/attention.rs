@@ -1,5 +1,6 @@
 //! The calls for the list "Needs attention": conditions in the cluster that a person should look at.
 
+use unibus_macros::compiled_once;
 use unibus_proto::v1;
 use unibus_proto::v1::attention_service_client::AttentionServiceClient;
 
@@ -10,6 +11,7 @@ use crate::{Client, Error};
 unary!(read attention_list, AttentionServiceClient, list_attention, v1::ListAttentionRequest, v1::ListAttentionResponse);
 unary!(backup_record, AttentionServiceClient, record_backup, v1::RecordBackupRequest, v1::RecordBackupResponse);
 
+#[compiled_once]
 impl Client {
     /// Returns the conditions in the cluster that need a person's attention, as far as the caller may see them. The
     /// call needs no quorum, and the list is one node's unsigned advice.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::stream;
 use tokio::sync::mpsc;
 use tonic::Streaming;
+use unibus_macros::compiled_once;
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::v1::backup_service_client::BackupServiceClient;
 use unibus_proto::v1::create_backup_response::Part;
@@ -34,6 +35,7 @@ pub struct Backup {
     watch: CallWatchdog,
 }
 
+#[compiled_once]
 impl Client {
     /// Takes a snapshot of every group on one node. Everything that was acknowledged before the call is in it.
     #[doc(hidden)]
@@ -58,6 +60,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl Backup {
     async fn read_record(&mut self) -> Result<(), Error> {
         loop {

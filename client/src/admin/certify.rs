@@ -2,6 +2,7 @@
 
 use std::slice;
 
+use unibus_macros::compiled_once;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
@@ -40,6 +41,7 @@ pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> User
     UserCertificate { user: user.to_string(), key_fingerprint: fingerprint.to_vec().into(), ..Default::default() }
 }
 
+#[compiled_once]
 impl Client {
     /// Makes the new identity `recovery` the cluster's root of trust, certifies the caller as an admin, and returns a
     /// client that signs in as the root. Save the identity before the call, so that an interrupted call can be repeated

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -20,6 +21,7 @@ unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::
 /// by retrying.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 
+#[compiled_once]
 impl Client {
     /// The addresses of the nodes, and the leaders of the groups.
     #[doc(hidden)]

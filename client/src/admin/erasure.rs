@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::erasure_service_client::ErasureServiceClient;
 use unibus_proto::v1::{self, Wipe};
@@ -22,6 +23,7 @@ unary!(erase_message, ErasureServiceClient, erase_message, v1::EraseMessageReque
 unary!(begin_wipe, ErasureServiceClient, begin_wipe, v1::BeginWipeRequest, v1::BeginWipeResponse);
 unary!(get_wipe, ErasureServiceClient, get_wipe, v1::GetWipeRequest, v1::GetWipeResponse);
 
+#[compiled_once]
 impl Client {
     /// Erases one message of a room that the caller manages. Readers and consumers skip the message from then on.
     /// Returns the wipe, in which the nodes remove the message's bytes from their files. The call does not wait for the

@@ -1,5 +1,6 @@
 //! Grants, which give rights on rooms to users who need not be members. Changing grants needs the cluster's admin role.
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::principal::Principal;
@@ -17,6 +18,7 @@ unary!(grant_remove, GrantServiceClient, remove_grant, v1::RemoveGrantRequest, v
 unary!(read grants_page, GrantServiceClient, list_grants, v1::ListGrantsRequest, v1::ListGrantsResponse);
 unary!(read access_check, GrantServiceClient, check_access, v1::CheckAccessRequest, v1::CheckAccessResponse);
 
+#[compiled_once]
 impl Client {
     /// Grants rights on all plaintext rooms that match a filter, and returns all grants of the principal. If this
     /// client has a root of trust, it also signs a certificate for a user's right to create rooms, so that services

@@ -1,6 +1,7 @@
 //! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
 //! needs verified rosters.
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
@@ -42,6 +43,7 @@ unary!(
     v1::WithdrawInvitationResponse
 );
 
+#[compiled_once]
 impl Client {
     /// Returns all invitations as the nodes report them, ordered by the invited user's handle. Needs the cluster's
     /// admin role.

@@ -1,5 +1,6 @@
 //! The cluster's nodes and changes of their membership. Needs the cluster's admin role.
 
+use unibus_macros::compiled_once;
 use unibus_proto::v1;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::spare_service_client::SpareServiceClient;
@@ -17,6 +18,7 @@ unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1
 unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
 unary!(spares_set, SpareServiceClient, set_spares, v1::SetSparesRequest, v1::SetSparesResponse);
 
+#[compiled_once]
 impl Client {
     /// Returns the cluster's nodes, the nodes that ask to join, and the removed ones. A node that rejoined under a new
     /// id after losing its disk also appears with its former ids, under the same name.

@@ -1,5 +1,6 @@
 //! The cluster's policy for new rooms, and the calls that check its security posture.
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::policy_service_client::PolicyServiceClient;
@@ -21,6 +22,7 @@ unary!(
     v1::ListPlaintextRoomsResponse
 );
 
+#[compiled_once]
 impl Client {
     /// Fetches the cluster's policy, which restricts the rooms that may be created.
     pub async fn policy(&self) -> Result<ClusterPolicy, Error> {

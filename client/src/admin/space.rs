@@ -1,5 +1,6 @@
 //! Quotas, and the list of all rooms with their sizes.
 
+use unibus_macros::compiled_once;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 use unibus_proto::v1::space_service_client::SpaceServiceClient;
@@ -12,6 +13,7 @@ unary!(read quotas_get, SpaceServiceClient, get_quotas, v1::GetQuotasRequest, v1
 unary!(read usage_page, SpaceServiceClient, list_room_usage, v1::ListRoomUsageRequest, v1::ListRoomUsageResponse);
 unary!(quota_set, SpaceServiceClient, set_quota, v1::SetQuotaRequest, v1::SetQuotaResponse);
 
+#[compiled_once]
 impl Client {
     /// Returns the cluster's quotas.
     pub async fn quotas(&self) -> Result<v1::Quotas, Error> {

@@ -3,6 +3,7 @@
 //! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
 //! sign them, it fails before changing anything.
 
+use unibus_macros::compiled_once;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
@@ -27,6 +28,7 @@ unary!(user_revoke, UserServiceClient, revoke_user, v1::RevokeUserRequest, v1::R
 unary!(user_rekey, UserServiceClient, rekey_user, v1::RekeyUserRequest, v1::RekeyUserResponse);
 unary!(user_reinstate, UserServiceClient, reinstate_user, v1::ReinstateUserRequest, v1::ReinstateUserResponse);
 
+#[compiled_once]
 impl Client {
     /// Adds a user from their public card, which holds the handle and the public user key. If the user exists, returns
     /// their current state.

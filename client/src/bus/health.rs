@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use unibus_macros::compiled_once;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{GetUserRequest, GetUserResponse};
 
@@ -44,6 +45,7 @@ pub struct Stats {
     pub outages: u64,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Checks that a node answers, has a quorum and accepts the credentials, and returns the latency. The call retries
     /// for up to `timeout`, but not beyond the client's own timeout.

@@ -6,6 +6,7 @@
 
 use ed25519_dalek::SigningKey;
 use ring::hmac;
+use unibus_macros::compiled_once;
 use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
@@ -70,6 +71,7 @@ pub struct Keeper {
     root: Option<Root>,
 }
 
+#[compiled_once]
 impl Keeper {
     /// Creates a keeper that acts as the identity of `bus`. The error is `INVALID` unless that identity was created as
     /// a service's keeper.
@@ -184,6 +186,7 @@ impl Keeper {
     }
 }
 
+#[compiled_once]
 impl Unibus {
     /// Prepares a room for the replacement of the caller's key, so that `to` can afterwards readmit the caller with
     /// `unibusctl user readmit`. The user `to` gets all keyrings that this device can open, and the admin role if the

@@ -15,6 +15,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::{CredentialBundle, Identity};
 
 pub use environment::Environment;
@@ -70,6 +71,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
+#[compiled_once]
 impl Credentials {
     /// Loads the credentials of this process. It blocks while it reads files or runs a command, and never prompts: a
     /// sealed identity needs `UNIBUS_PASSPHRASE_FILE` or the systemd credential `unibus-passphrase`.
@@ -261,6 +263,7 @@ impl Credentials {
     }
 }
 
+#[compiled_once]
 impl Unibus {
     /// Signs in with a profile that `unibusctl profile add` or `unibus-node dev` created.
     ///

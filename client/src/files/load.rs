@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
+use unibus_macros::compiled_once;
+
 use crate::bus::invalid_error;
 use crate::{Error, Received, Unibus};
 
+#[compiled_once]
 impl Unibus {
     /// Replaces the body of a message that names a file with the file's content. Does nothing for other messages, or if
     /// `content_max` is 0. The error is `INVALID` for a file of more than `content_max` bytes.

@@ -12,6 +12,7 @@ use futures::future::try_join;
 use futures::{Stream, stream};
 use ring::digest;
 use tokio::io::{AsyncRead, AsyncReadExt};
+use unibus_macros::compiled_once;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Blob, Header, Room};
 
@@ -113,6 +114,7 @@ pub struct FileReader {
     parts: Box<BlobReader>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Stores all bytes of `content` as a file in a room. If `content` cannot be read, the error is `INVALID`.
     ///
@@ -313,6 +315,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl FileWriter<'_> {
     /// Adds a header to the message that names the file. Add it before the first write, which checks the headers
     /// before any part is stored.
@@ -549,6 +552,7 @@ fn require_parts_retained(blob: &Blob, floor: u64) -> Result<(), Error> {
     Err(Error::new(ErrorCode::QuotaExceeded, message).after_partial_effect())
 }
 
+#[compiled_once]
 impl FileReader {
     /// The name that the sender gave the file. It may contain `/` or `..`, so check it before using it as a path.
     ///

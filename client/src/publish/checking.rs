@@ -5,6 +5,7 @@
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::{mpsc, oneshot};
+use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, PRODUCER_WINDOW};
 
@@ -105,6 +106,7 @@ impl RoomPublisher {
     }
 
     /// Like [`submit_with_ids`](Self::submit_with_ids), and also returns the verdicts.
+    #[compiled_once]
     pub(crate) async fn submit_checked(
         &self,
         messages: Vec<(MessageId, Message)>,

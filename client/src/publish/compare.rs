@@ -4,6 +4,7 @@
 use std::ops::Range;
 use std::{iter, slice};
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
@@ -30,6 +31,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl RoomPublisher {
     /// Finds out whether duplicates have the same content as what was first published under their ids. Each element of
     /// `duplicates` has the id, the message or the messages of the batch, and the acknowledgement of the first of them.

@@ -3,6 +3,7 @@
 use std::slice;
 
 use futures::{FutureExt, TryFutureExt};
+use unibus_macros::compiled_once;
 use unibus_proto::v1::Upload;
 
 use super::publisher::{await_all_stored, into_batch_error};
@@ -13,6 +14,7 @@ use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
 use crate::{Ack, Error, Message, MessageId, RoomPublisher};
 
+#[compiled_once]
 impl RoomPublisher {
     /// Like [`send`](Self::send), but a message whose [id](MessageId) the room remembers is not stored again. Its answer
     /// is then a `duplicate` with the sequence of the first message. Other content under the same id fails with

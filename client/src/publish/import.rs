@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures::FutureExt;
+use unibus_macros::compiled_once;
 use unibus_proto::v1::Upload;
 
 use crate::bus::{Unibus, parse_subject};
@@ -16,6 +17,7 @@ pub struct Importer {
     publisher: Publisher,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Opens an importer. It continues an earlier run of this device that had the same `name`, for up to a day.
     ///
@@ -41,6 +43,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl Importer {
     /// Returns the number of messages and file parts that earlier imports with the same name have published. The caller
     /// must skip that many.
@@ -72,6 +75,7 @@ impl Importer {
     }
 
     /// Like [`enqueue`](Self::enqueue). A message that comes with an upload completes it.
+    #[compiled_once]
     pub(crate) async fn enqueue_with_uploads(
         &self,
         messages: Vec<(Message, Option<Upload>)>,
@@ -96,6 +100,7 @@ impl Importer {
     }
 
     /// Like [`enqueue_part`](Self::enqueue_part), and tells the nodes to which upload the part belongs.
+    #[compiled_once]
     pub(crate) async fn enqueue_part_of(&self, upload: Option<Upload>, part: Bytes) -> Result<AckFuture, Error> {
         Ok(self.publisher.enqueue_part_of(upload, part).await?.boxed())
     }

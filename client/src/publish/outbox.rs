@@ -12,6 +12,7 @@ use futures::future::join;
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::BATCH_BYTES_MAX;
 use unibus_proto::v1::Room;
@@ -104,6 +105,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl Outbox {
     /// Publishes a message and waits until a majority of the nodes has fsynced it, or until it is sent if the room
     /// stores nothing.

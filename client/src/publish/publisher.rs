@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{join_all, ready};
 use parking_lot::Mutex;
+use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{GroupId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
@@ -68,6 +69,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl PublisherBuilder {
     /// Publishes under this producer id. No other publisher may use the id at the same time.
     #[doc(hidden)]
@@ -229,6 +231,7 @@ impl PublisherBuilder {
 
     /// Like [`open`](Self::open). If `sealer` is given, the publisher gets a background task that encrypts all its
     /// messages with it.
+    #[compiled_once]
     pub(crate) async fn open_with_sealer(self, sealer: Option<RoomSealer>) -> Result<Publisher, Error> {
         let mut publisher = self.open().await?;
         publisher.sealing = sealer.map(|sealer| SealingStage::start(sealer, &publisher));
@@ -269,6 +272,7 @@ pub struct Publisher {
     pub(crate) series: Series,
 }
 
+#[compiled_once]
 impl Publisher {
     /// The room, as it was when the publisher was opened.
     pub fn room(&self) -> &v1::Room {

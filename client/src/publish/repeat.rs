@@ -3,6 +3,7 @@
 
 use std::slice;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::PRODUCER_WINDOW;
 
@@ -47,6 +48,7 @@ struct StoredRun {
     count: u64,
 }
 
+#[compiled_once]
 impl RoomPublisher {
     /// Returns the messages of this producer's earlier runs. Call it before you send any. They are those that
     /// [`published_before`](Self::published_before) counts or, if the publisher sends them again, those that the nodes
@@ -80,6 +82,7 @@ impl RoomPublisher {
     }
 }
 
+#[compiled_once]
 impl EarlierMessages {
     /// Returns the number of the messages.
     ///

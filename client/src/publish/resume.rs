@@ -5,6 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, ProducerId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_QUESTION};
 use unibus_proto::v1;
@@ -88,6 +89,7 @@ impl FromStr for ResumePoint {
 
 unary!(publish_once, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
 
+#[compiled_once]
 impl Client {
     /// Tells the nodes that a publisher has ended and will not be resumed. They then forget its producer within two
     /// minutes, instead of keeping it for the full time. Call it when all messages are answered.

@@ -4,6 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{RwLockReadGuard, mpsc};
+use unibus_macros::compiled_once;
+use unibus_proto::subject::Subject;
 use unibus_proto::v1;
 
 use super::checking::Unchecked;
@@ -41,6 +43,7 @@ pub struct RoomPublisher {
     pub(super) checking: OnceLock<mpsc::Sender<Unchecked>>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Opens a publisher. It encrypts its messages if the room is encrypted, and keeps their order.
     ///
@@ -76,9 +79,13 @@ impl Unibus {
         set: impl FnOnce(PublisherBuilder) -> PublisherBuilder,
     ) -> Result<RoomPublisher, Error> {
         let subject = parse_subject(room)?;
-        let builder = set(self.client.publisher(&subject));
+        self.open_publisher(&subject, set(self.client.publisher(&subject))).await
+    }
+
+    #[compiled_once]
+    async fn open_publisher(&self, subject: &Subject, builder: PublisherBuilder) -> Result<RoomPublisher, Error> {
         let room = builder.look_up_room().await?;
-        let sealer = RoomSealer::resolve(self.keys(), &subject, &room).await?;
+        let sealer = RoomSealer::resolve(self.keys(), subject, &room).await?;
         let builder = builder.in_room(room);
 
         // A sealed message has other bytes each time, so nodes recognize the messages of an earlier run only by their
@@ -100,6 +107,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl RoomPublisher {
     /// Returns another handle to this publisher, which does not keep the queue of its checking stage open.
     pub(super) fn without_checking_stage(&self) -> Self {

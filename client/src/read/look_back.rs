@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -151,6 +152,7 @@ impl Client {
     }
 
     /// Returns the metadata of the messages and file parts from the sequence `from` up to, but not including, `to`.
+    #[compiled_once]
     async fn fetch_metadata(&self, room: &RoomKey, from: u64, to: u64) -> Result<Vec<(Seen, EntryKind)>, Error> {
         let platform = &self.core.platform;
         let (mut found, mut next, begun) = (Vec::new(), from, platform.now());

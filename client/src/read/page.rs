@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, page_request};
@@ -252,6 +253,7 @@ impl StoredPage {
     }
 }
 
+#[compiled_once]
 impl Client {
     /// The sequence of the first of a room's last `count` messages; `None` if the room has fewer. Messages that were erased
     /// or have expired do not count.

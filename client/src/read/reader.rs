@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::FutureExt;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 
@@ -92,6 +93,7 @@ pub struct Reader {
     sealer: Arc<Sealer>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Fails with `OUT_OF_RANGE` if a restore or a rollback has lost the message at a position. The nodes make this
     /// check themselves when they store a [reply](crate::Message::replying_at).
@@ -202,6 +204,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl Reader {
     /// Reads a page, as [`Unibus::read`] does.
     ///

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, Stream};
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::position::Sequence;
@@ -17,6 +18,7 @@ use crate::bus::{Unibus, invalid_error, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::{Error, Item, Position, Received, Start, SubscribeOptions, Subscription};
 
+#[compiled_once]
 impl Unibus {
     /// Subscribes to the rooms that a filter selects, including those created later. Await the result to begin.
     /// Without a `from_...` call the subscription begins with the next message that is published.
@@ -282,6 +284,7 @@ pub struct Messages {
     last_position: Option<Position>,
 }
 
+#[compiled_once]
 impl Messages {
     fn new(subscription: Subscription, opener: Opener, bus: Unibus, content_max: u64) -> Self {
         Self {

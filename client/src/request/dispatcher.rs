@@ -14,6 +14,7 @@ use futures::stream::{self, BoxStream, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use unibus_macros::compiled_once;
 use unibus_proto::id::RequestId;
 use unibus_proto::request::{ASK, BUSY, DEFERRAL_MAX, DIRECT, OFFER, REPLY, REQUEST, is_marked};
 
@@ -197,6 +198,7 @@ impl Dispatcher {
 
     /// Runs the service until a request is ready for a handler, and returns that request for [`start`](Self::start).
     /// Returns `None` once the service has ended. Cancel safe.
+    #[compiled_once]
     pub async fn next(&mut self) -> Option<(RequestId, Received)> {
         loop {
             let now = self.now();

@@ -10,6 +10,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared, WeakShared};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
 use unibus_proto::limits::REQUEST_TIMEOUT_DEFAULT;
@@ -98,6 +99,7 @@ pub(super) struct Listener {
 
 type UnreadableObserver = Box<dyn FnMut(&Received, Error) + Send>;
 
+#[compiled_once]
 impl Unibus {
     /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `timeout`,
     /// or 10 s with `None`. Any number of requests may run at the same time. The first request to a room opens a publisher and a
@@ -187,6 +189,7 @@ impl Unibus {
 
     /// Waits until the deadline `ends` for a new channel to a room. `patience` is the timeout of the whole request, for
     /// error messages.
+    #[compiled_once]
     async fn await_channel(
         &self,
         subject: &Subject,

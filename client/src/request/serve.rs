@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee, is_marked};
 use unibus_proto::subject::Subject;
@@ -70,6 +71,7 @@ pub(super) struct ServiceSender {
     publisher: Mutex<Option<Arc<RoomPublisher>>>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Subscribes to the requests of a room. Any number of services share the work, and each request goes to one of
     /// them. Call [`Service::run`] to answer.
@@ -249,6 +251,7 @@ fn reason_for_requester<E: Display + 'static>(error: &E) -> String {
     type_name::<E>().into()
 }
 
+#[compiled_once]
 impl Request {
     /// Shows the requester a part of the answer while the handler still works. `offset` is the number of bytes before
     /// the part. Parts may be lost, so the handler must still return the whole answer.

@@ -1,6 +1,7 @@
 //! The order of the steps that end a key, a device or a right, once the nodes have accepted the change. Until the steps
 //! are done, only the nodes enforce it, and a faulty node could go on showing the key to other devices.
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
@@ -40,6 +41,7 @@ pub struct Aftermath<'a> {
     pub vouch: &'a (dyn Fn(&EndReport) -> bool + Sync),
 }
 
+#[compiled_once]
 impl Aftermath<'_> {
     /// Records revoked devices in rosters, lists what the ended keys hold or have signed, and signs their ends. After an
     /// error, `report` has the results of the steps before it.

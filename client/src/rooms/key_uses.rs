@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use unibus_macros::compiled_once;
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
@@ -82,6 +83,7 @@ impl Holder<'_> {
     }
 }
 
+#[compiled_once]
 impl Unibus {
     /// Lists what the present and earlier keys of a user hold and have signed. Rooms come from their verified rosters, so
     /// only the caller's own rooms are covered. Certificates and invitations need the cluster's admin role, and a key

@@ -5,6 +5,7 @@ pub(crate) mod aftermath;
 pub(crate) mod key_uses;
 pub(crate) mod succession;
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
@@ -28,6 +29,7 @@ pub struct AddedMember {
     pub history: Result<Option<GivenHistory>, Error>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Creates an encrypted room that stores its messages, with the caller as its first admin. The error is
     /// `ALREADY_EXISTS` if the subject is taken.

@@ -1,5 +1,6 @@
 //! Passes the rooms, schedules and consumers of a user on to a successor, or to the user's new key.
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -10,6 +11,7 @@ use crate::rpc::spare_admin::is_agent_answer_room;
 use crate::state::Entry;
 use crate::{Error, ErrorCode, Handover};
 
+#[compiled_once]
 impl Unibus {
     /// Makes `to` the successor of `from` in these rooms, of which the caller must be an admin. `from` stays a member.
     ///

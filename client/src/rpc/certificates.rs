@@ -1,6 +1,7 @@
 //! Fetches certificates, and verifies them against the root in the client's credentials.
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
@@ -73,6 +74,7 @@ impl RoomCreation {
     }
 }
 
+#[compiled_once]
 impl Client {
     /// Returns the root of trust in this client's credentials. A client without a root neither checks nor signs
     /// certificates.

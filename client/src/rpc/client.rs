@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use unibus_macros::compiled_once;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, ProducerId, RequestId};
 use unibus_proto::signed::sha256;
@@ -58,21 +58,17 @@ impl std::fmt::Debug for Client {
 
 unary!(read who, AuthServiceClient, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse);
 
+#[compiled_once]
 impl Client {
     /// Signs in at one of the nodes and learns the addresses of the others.
-    pub fn connect(
-        platform: impl Platform,
-        config: ClientConfig,
-        identity: Identity,
-    ) -> BoxFuture<'static, Result<Self, Error>> {
-        Self::unconnected(platform, config, identity).into_connected()
+    pub async fn connect(platform: impl Platform, config: ClientConfig, identity: Identity) -> Result<Self, Error> {
+        Self::unconnected(platform, config, identity).into_connected().await
     }
 
-    fn into_connected(self) -> BoxFuture<'static, Result<Self, Error>> {
-        Box::pin(async move {
-            self.core.refresh_topology().await?;
-            Ok(self)
-        })
+    #[compiled_once]
+    async fn into_connected(self) -> Result<Self, Error> {
+        self.core.refresh_topology().await?;
+        Ok(self)
     }
 
     /// Creates a client that signs in only with its first call, so that [`Client::events`] can be watched from the

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
+use unibus_macros::compiled_once;
 use unibus_proto::files::Identity;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::device_service_client::DeviceServiceClient;
@@ -27,6 +28,7 @@ unary!(
 );
 unary!(read devices_get, DeviceServiceClient, get_device_list, v1::GetDeviceListRequest, v1::GetDeviceListResponse);
 
+#[compiled_once]
 impl Client {
     /// Returns a user's public key, newest device list, and the signed key bundles of the user's active devices.
     /// Nothing is verified.

@@ -1,5 +1,6 @@
 //! The RPCs with which the `e2e` module stores and fetches keyrings.
 
+use unibus_macros::compiled_once;
 use unibus_proto::v1;
 use unibus_proto::v1::keyring_service_client::KeyringServiceClient;
 
@@ -13,6 +14,7 @@ unary!(read keyring_get, KeyringServiceClient, get_keyring, v1::GetKeyringReques
 unary!(read keyrings_list, KeyringServiceClient, list_keyrings, v1::ListKeyringsRequest, v1::ListKeyringsResponse);
 unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddWrapsResponse);
 
+#[compiled_once]
 impl Client {
     /// Fetches a room's roster, and one page of its members with their devices. Nothing is verified.
     #[doc(hidden)]

@@ -1,5 +1,6 @@
 //! The RPCs with which the `e2e` module uses one-time keys, mailboxes and key backups.
 
+use unibus_macros::compiled_once;
 use unibus_proto::v1;
 use unibus_proto::v1::key_service_client::KeyServiceClient;
 
@@ -17,6 +18,7 @@ unary!(backup_begin, KeyServiceClient, begin_backup, v1::BeginBackupRequest, v1:
 unary!(backup_put, KeyServiceClient, put_backup, v1::PutBackupRequest, v1::PutBackupResponse);
 unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v1::ReadBackupResponse);
 
+#[compiled_once]
 impl Client {
     /// Uploads one-time keys of this device, and returns the state of the device's pool of keys on the nodes.
     #[doc(hidden)]

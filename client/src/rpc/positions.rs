@@ -1,11 +1,13 @@
 //! Checks positions against the restores of the cluster, and against rollbacks of its disks.
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 
 use crate::{Client, Error, ErrorCode, Message, MessageRef, Position, RoomKey};
 
+#[compiled_once]
 impl Client {
     /// Converts a message reference into a sequence, for calls that take a sequence. A position is checked first: it
     /// fails with `ROOM_CLOSED` if it belongs to another room, and with `OUT_OF_RANGE` if a restore or a rollback

@@ -1,6 +1,7 @@
 //! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and storing and reading the
 //! signed notices that confirm restores. Also restores the consumers of a single room from a backup.
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
@@ -23,6 +24,7 @@ unary!(
 unary!(read restores_list, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
 unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
+#[compiled_once]
 impl Client {
     /// Returns the first sequence of a room that may name another entry than it did in an earlier `history`, or `None`
     /// if the cluster was not restored since.

@@ -2,6 +2,7 @@
 //! create them.
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
@@ -181,6 +182,7 @@ unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, 
 unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
 unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
 
+#[compiled_once]
 impl Client {
     /// Creates a room with the caller as its first admin.
     #[doc(hidden)]
@@ -380,6 +382,7 @@ impl Client {
     }
 
     /// Like [`purge_room`](Self::purge_room), but returns the node's whole answer.
+    #[compiled_once]
     pub(crate) async fn purge_and_count(
         &self,
         room: RoomKey,

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use unibus_macros::compiled_once;
 use unibus_proto::files::Root;
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
@@ -124,6 +125,7 @@ impl Client {
     /// Fetches a room's membership events, checks that their hash chain ends at the newest event that a node has named
     /// in `room`, and returns the resulting state. If `subject` is given, the room must have been created with that
     /// subject.
+    #[compiled_once]
     pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<RosterChain, Error> {
         let id = RoomId::from_bytes(&room.room_id)
             .map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))?;
@@ -263,6 +265,7 @@ impl Client {
         Ok(Some(answer))
     }
 
+    #[compiled_once]
     async fn find_appended_event(
         &self,
         chain: &RosterChain,
@@ -274,6 +277,7 @@ impl Client {
         Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(chain.room).await?) }))
     }
 
+    #[compiled_once]
     pub(crate) async fn sign_event(&self, event: RosterEvent) -> Result<(Signed, v1::ActorProof), Error> {
         if self.cluster_id() == ClusterId::default() {
             self.who_am_i().await?;

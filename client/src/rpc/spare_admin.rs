@@ -1,5 +1,6 @@
 //! The spare admin: the root as a second admin of rooms, so that a room outlives the loss of its creator's key.
 
+use unibus_macros::compiled_once;
 use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
@@ -41,6 +42,7 @@ impl RosterChain {
     }
 }
 
+#[compiled_once]
 impl Client {
     /// Returns the verified handle of the spare admin: the user of the root of trust, who is a second admin of new
     /// rooms. Returns `None` if this client has no root, or the root was created without that role.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
+use unibus_macros::compiled_once;
 use unibus_proto::v1;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -17,6 +18,7 @@ unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::
 /// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
+#[compiled_once]
 impl Client {
     /// Returns the state of the nodes and Raft groups as `node` (name or address) sees it. Without `node`, any node
     /// answers. If that node is cut off from other running nodes, the answer comes from a node that reaches more of

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
@@ -116,6 +117,7 @@ fn membership_event(op: RosterOp, user: &Handle, role: RoomRole, key: &[u8]) -> 
     }
 }
 
+#[compiled_once]
 impl Client {
     /// Returns the rooms in which a user is a member, or has schedules or consumers, as the nodes report them. A
     /// cluster admin sees all such rooms, and other callers see those that they may read.

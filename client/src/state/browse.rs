@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::limits::STATE_HISTORY_LIFETIME;
 use unibus_proto::v1::{GetStateRequest, ListStateRequest, StateEntry, StateKind};
 
@@ -41,6 +42,7 @@ pub struct History {
     pub since_ms: Option<u64>,
 }
 
+#[compiled_once]
 impl RoomState {
     /// Returns up to `count` entries whose names begin with `prefix` and follow `after`. Each page is linearizable, but
     /// unlike [`list_of`](Self::list_of), several pages do not show one moment.

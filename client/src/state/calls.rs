@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use unibus_macros::compiled_once;
 use unibus_proto::limits::STATE_WRITER_LIFETIME;
 use unibus_proto::v1;
 use unibus_proto::v1::state_service_client::StateServiceClient;
@@ -26,6 +27,7 @@ unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::Find
 #[derive(Default)]
 struct IdleWriters(Mutex<Vec<([u8; 8], u64)>>);
 
+#[compiled_once]
 impl Client {
     /// Returns whether a room has any entries of `kind`. The node's answer is not verified. Unlike opening the room's
     /// state, this needs no key store and enables no feature of the cluster.

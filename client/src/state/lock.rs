@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use unibus_macros::compiled_once;
 use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
 use unibus_proto::warning::WarningCode;
 
@@ -108,6 +109,7 @@ impl Acquire {
 
     /// Waits until it is worth asking for the lock again after `answer`. Fails if the error is permanent, or if the
     /// deadline `ends` has passed.
+    #[compiled_once]
     async fn wait_before_next_attempt(
         &self,
         answer: Result<WriteStateResponse, StateError>,
@@ -152,6 +154,7 @@ impl Acquire {
 
     /// Asks for the lock once, and returns the lock or the nodes' refusal. The request runs in a task of its own, so
     /// that a lock that is granted after the caller has gone is dropped, and thereby released.
+    #[compiled_once]
     async fn request_lock_once(
         &self,
         retries_end: Duration,
@@ -264,6 +267,7 @@ impl LockRenewer {
     }
 }
 
+#[compiled_once]
 impl Lock {
     /// Starts the task that renews a granted lock. `sent` is the time at which the request for the lock was sent.
     async fn start_renewing(
@@ -356,6 +360,7 @@ impl Lock {
     }
 }
 
+#[compiled_once]
 impl RoomState {
     /// Makes a [detached](Lock::detach) lock last for its time to live, counted from the start of this call. The error
     /// is [`StateError::LockLost`] unless this user holds the lock with that token.

@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
@@ -84,6 +85,7 @@ struct SharedRoomState {
     position: AtomicU64,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Opens the keys, locks and schedules of a room. Keep the result for further calls.
     ///
@@ -101,6 +103,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl RoomState {
     /// Looks up and verifies a room. In an encrypted room, it also gives the state's encryption keys to members who
     /// lack them. Programs call [`Unibus::state`](crate::Unibus::state) instead.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::v1::StateKind;
 
 use super::{Entry, RoomState, StateError, Unreadable, Write};
@@ -23,6 +24,7 @@ pub struct Resealed {
     pub unreadable: Vec<Unreadable>,
 }
 
+#[compiled_once]
 impl RoomState {
     /// Re-encrypts, for the current members only, every key and each of this user's schedules that was encrypted for a
     /// different set of readers. Values and times do not change.

@@ -1,5 +1,6 @@
 //! Signs stored schedules again, which resumes them and makes this device their author.
 
+use unibus_macros::compiled_once;
 use unibus_proto::v1::StateKind;
 use unibus_proto::v1::timetable::Times;
 
@@ -10,6 +11,7 @@ use crate::{Error, ErrorCode, Handover};
 /// fire. Readers tolerate the same clock skew when they verify the schedule's messages.
 pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
 
+#[compiled_once]
 impl RoomState {
     /// Resumes a schedule or a delayed message by putting it again, with this user as its author and signed by this
     /// device. Returns `None` if it does not exist.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_macros::compiled_once;
 use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
 use unibus_proto::warning::WarningCode;
@@ -96,6 +97,7 @@ pub struct Watch {
     has_begun: bool,
 }
 
+#[compiled_once]
 impl Watch {
     pub(super) fn new(state: RoomState, kind: StateKind, prefix: &str) -> Self {
         let prefix = prefix.into();

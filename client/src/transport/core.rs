@@ -452,6 +452,7 @@ macro_rules! unary {
     ($name:ident, $($call:tt)*) => { $crate::transport::core::unary!(@ call, $name, $($call)*); };
     (@ $way:ident, $name:ident, $client:ident, $method:ident, $request:ty, $response:ty $(,)?) => {
         impl $crate::transport::core::Core {
+            #[unibus_macros::compiled_once]
             pub(crate) async fn $name(
                 &self,
                 target: &$crate::transport::nodes::Target,

@@ -15,6 +15,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tower::ServiceExt as _;
+use unibus_macros::compiled_once;
 use unibus_proto::input::text;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
@@ -62,6 +63,7 @@ struct SharedResources {
     started: Instant,
 }
 
+#[compiled_once]
 impl TokioPlatform {
     /// Creates a platform that trusts only nodes whose certificate was issued under the certificate authority in `pem`.
     pub fn new(pem: impl AsRef<[u8]>) -> Self {

@@ -1,5 +1,6 @@
 //! The consumer of a worker, in one room or in all rooms of a filter: its creation and its backlog.
 
+use unibus_macros::compiled_once;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
@@ -58,6 +59,7 @@ pub(super) fn parse_filter(rooms: &str) -> Result<SubjectFilter, Error> {
     rooms.parse().map_err(|why| invalid_error(&format!("filter {rooms:?}"), why))
 }
 
+#[compiled_once]
 impl Unibus {
     /// Creates the consumer of a room or a filter unless it exists. An existing consumer keeps its position, and the
     /// settings that are not given. For [another user's](Self::with_consumers_of) consumer, the call changes nothing,

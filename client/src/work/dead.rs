@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -32,6 +33,7 @@ pub struct DeadLetter {
     pub refusal: Option<Refusal>,
 }
 
+#[compiled_once]
 impl Unibus {
     /// Returns a bus with the same connections and keys, whose consumer calls refer to the consumers of `user`.
     ///
@@ -139,6 +141,7 @@ impl Unibus {
     }
 }
 
+#[compiled_once]
 impl DeadLetters {
     /// The subject of the room.
     ///

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use unibus_macros::compiled_once;
 use unibus_proto::position::Sequence;
 use unibus_proto::warning::WarningCode;
 
@@ -42,6 +43,7 @@ pub struct LeasedJob {
     lease: Lease,
 }
 
+#[compiled_once]
 impl Jobs {
     pub(super) fn new(source: Arc<JobSource>) -> Self {
         Self { source, deferred: Arc::default() }
@@ -328,6 +330,7 @@ fn task_ended_error() -> Error {
     Error::new(ErrorCode::Internal, "fetch jobs: the task that fetches has ended without a result")
 }
 
+#[compiled_once]
 impl LeasedJob {
     /// Acknowledges the job, so that it is not delivered again.
     ///

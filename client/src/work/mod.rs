@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, pending};
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::CONTENT_BYTES_DEFAULT;
 use unibus_proto::v1::{Consumer, ConsumerSettings};
@@ -50,6 +51,7 @@ fn parse_consumer_name(text: &str) -> Result<ConsumerName, Error> {
     text.parse().map_err(|why| invalid_error(&format!("consumer {text:?}"), why))
 }
 
+#[compiled_once]
 impl Unibus {
     /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
     /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::subject::SubjectFilter;
 
@@ -47,6 +48,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl RoomsConsumer {
     /// Waits for messages and returns up to `count_max` of them (at most 256), all of one room, with the consumer
     /// through which to settle them. Rooms with messages take turns. Returns `None` once `wait` has passed.

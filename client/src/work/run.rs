@@ -14,6 +14,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::v1::Consumer;
@@ -260,6 +261,7 @@ impl WorkerLoop {
 
     /// Waits until a fetch, a background operation or a timer completes or the shutdown signal arrives, and handles
     /// that.
+    #[compiled_once]
     async fn wait_for_completion(&mut self) {
         let wake_at = self.release_at.into_iter().chain(self.ack_at).min();
         let timer = wake_at.map(|time| self.source.platform().sleep(time.saturating_sub(self.now())));

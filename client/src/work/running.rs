@@ -8,6 +8,8 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
+use unibus_macros::compiled_once;
+
 use crate::transport::platform::timeout;
 use crate::{Error, Unibus};
 
@@ -67,6 +69,7 @@ impl Drop for Registration {
     }
 }
 
+#[compiled_once]
 impl Unibus {
     /// Stops the running workers of this bus and its clones, and waits until their jobs are settled.
     /// [`close`](Self::close) includes this.

@@ -151,11 +151,11 @@ async fn the_room_of_a_request_is_checked_without_a_lookup() {
     bus.request("ops.log", "first", PATIENCE).await.unwrap();
 
     let room_reads = cluster.lock().room_reads;
-    internal::request_if(&bus, "ops.log", |_| Ok(()), "second".into(), PATIENCE).await.unwrap();
+    internal::request_if(&bus, "ops.log", &|_| Ok(()), "second".into(), PATIENCE).await.unwrap();
     assert_eq!(cluster.lock().room_reads, room_reads);
 
     let refuse = |_: &Room| Err(Error::new(ErrorCode::RoomClosed, "another room"));
-    let error = internal::request_if(&bus, "ops.log", refuse, "third".into(), PATIENCE).await.unwrap_err();
+    let error = internal::request_if(&bus, "ops.log", &refuse, "third".into(), PATIENCE).await.unwrap_err();
     assert_eq!(error.code, ErrorCode::RoomClosed);
     assert_eq!(worked.lock().keys().collect::<Vec<_>>(), ["first", "second"]);
 }

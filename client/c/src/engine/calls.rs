@@ -108,7 +108,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
             };
             let question = trace.attach(build_message(headers, body));
             let timeout = timeout_ms.map_or(REQUEST_TIMEOUT_DEFAULT, Duration::from_millis);
-            let reply = internal::request_if(bus?, &to.room, check, question, timeout).await?;
+            let reply = internal::request_if(bus?, &to.room, &check, question, timeout).await?;
             let encrypted = is_encrypted.into_inner();
             let value = json!({ "message": MessageInfo::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));

@@ -18,6 +18,7 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
+use unibus_macros::compiled_once;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
 use unibus_proto::warning::WarningCode;
@@ -101,6 +102,7 @@ pub struct BlobWriter {
     pub(super) upload: Option<TrackedUpload>,
 }
 
+#[compiled_once]
 impl Client {
     /// Begins to write a blob into a room. `name` is the name of the file.
     #[doc(hidden)]
@@ -161,6 +163,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl BlobWriter {
     /// Announces the blob's size, and fails if it does not fit. See
     /// [`FileWriter::expect_size`](crate::FileWriter::expect_size).
@@ -312,6 +315,7 @@ pub struct BlobReader {
     hash: Bytes,
 }
 
+#[compiled_once]
 impl BlobReader {
     /// Returns the next part, or `None` after the last one. Do not use the bytes before `None` is returned, because the
     /// hash is verified only then.

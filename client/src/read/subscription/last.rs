@@ -1,5 +1,6 @@
 //! Subscriptions that begin with the last messages of each room.
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
@@ -9,6 +10,7 @@ use super::track::PositionTracker;
 use super::{Start, SubscribeOptions, Subscription};
 use crate::{Client, Error};
 
+#[compiled_once]
 impl Client {
     /// Like [`subscribe`](Self::subscribe), from the last `count` messages of each room that
     /// [`SubscribeOptions::resume`] does not name. If retention deletes the first of them before it is delivered, that

@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::Streaming;
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::position::{DatedHistory, Sequence};
@@ -128,6 +129,7 @@ pub struct Subscription {
     gaps_in_a_row: u32,
 }
 
+#[compiled_once]
 impl Client {
     /// Subscribes to the rooms that `filter` selects and the caller may read, including those created later.
     #[doc(hidden)]
@@ -212,6 +214,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl Subscription {
     /// Waits for the next item. Returns `None` after the end, and after any error other than a [cut](Error::cut).
     pub async fn next(&mut self) -> Option<Result<Item, Error>> {

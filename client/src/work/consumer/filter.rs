@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
@@ -70,6 +71,7 @@ impl ConsumerUpdate {
     }
 }
 
+#[compiled_once]
 impl Client {
     /// Creates or changes a consumer over a filter. Each stored room that the filter selects and that the user may read
     /// gets a consumer of this name; later rooms have it from their first message on. Consumers that exist already keep

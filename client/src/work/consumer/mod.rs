@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
@@ -115,6 +116,7 @@ impl Clone for Consumer {
     }
 }
 
+#[compiled_once]
 impl Client {
     /// Returns a client whose consumer calls refer to the consumers of `user`. Admins of a room may do everything with
     /// those consumers except create them. Users with whom a consumer is [shared](ConsumerUpdate::share_with) may work
@@ -428,6 +430,7 @@ impl Client {
     }
 }
 
+#[compiled_once]
 impl Consumer {
     /// Waits for messages and returns up to `count_max` of them (at most 256), or none once `wait` has passed.
     ///

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use unibus_macros::compiled_once;
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, Settlement, settlement::Outcome};
@@ -70,6 +71,7 @@ impl Report {
     }
 }
 
+#[compiled_once]
 impl Consumer {
     /// Acknowledges messages; they are settled on a majority of the nodes when this returns.
     pub async fn ack(&self, done: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
@@ -130,6 +132,7 @@ impl Consumer {
     }
 
     /// Reports the same result for several messages, and returns the combined answers.
+    #[compiled_once]
     pub(crate) async fn report(&self, held: &[HeldMessage], report: &Report) -> Result<v1::AckResponse, Error> {
         let mut answers = v1::AckResponse::default();
         let mut by_history = BTreeMap::<_, Vec<_>>::new();
