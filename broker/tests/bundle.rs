@@ -14,7 +14,7 @@ use unibus_broker::commands::admin_add;
 use unibus_broker::commands::dev::loopback::Ports;
 use unibus_broker::env::listen::SOCKET_NAME;
 use unibus_broker::setup::tls;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceKind, NodeStatus};
 

@@ -20,7 +20,7 @@ use unibus_broker::env::SystemRng;
 use unibus_broker::env::listen::SOCKET_NAME;
 use unibus_broker::setup::config;
 use unibus_broker::setup::plan::{self, ClusterFile, Host, Tuning};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{DeviceKind, GetStatusResponse, ReplaceNodeRequest};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use unibus_broker_core::service::Caller;
 use unibus_client::e2e::{InvitationTerms, KeyStore};
 use unibus_client::{Client, ClientConfig, ErrorCode, Unibus};
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::subject::Subject;

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use unibus_broker_core::service::{Caller, Failure};
+use unibus_host::files::Identity;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::files::Identity;
 use unibus_proto::v1::*;
 use unibus_sim::sim::runtime::SimRuntime;
 

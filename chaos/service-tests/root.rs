@@ -7,7 +7,7 @@ use futures::future::join_all;
 use unibus_broker_core::service::Caller;
 use unibus_client::e2e::KeyStore;
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
-use unibus_proto::files::{Identity, Root};
+use unibus_host::files::{Identity, Root};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;

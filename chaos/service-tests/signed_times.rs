@@ -6,7 +6,7 @@ use unibus_broker_core::service::Caller;
 use unibus_client::e2e::{InvitationTerms, KeyStore};
 use unibus_client::state::{StateError, When};
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus};
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::NodeId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, RosterEvent, UserRole, WriteStateRequest};

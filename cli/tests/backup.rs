@@ -6,9 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::dev::{Dev, Home, SHARDS, until};
-use unibus_client::proto::backup::BackupDir;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
+use unibus_host::backup::BackupDir;
 
 /// Number of shards of the backups in `kept`.
 const KEPT_SHARDS: u32 = 8;

@@ -8,7 +8,7 @@ mod deletion;
 mod dev;
 mod ended_keys;
 mod first_steps;
-#[path = "../../proto/tests/forms/mod.rs"]
+#[path = "../../client/host/tests/forms/mod.rs"]
 mod forms;
 mod gate;
 mod harm;

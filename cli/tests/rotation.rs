@@ -1,7 +1,7 @@
 //! `service rotate` and `service refresh` against real nodes.
 
 use unibus_client::keeper_identity;
-use unibus_proto::files::CredentialBundle;
+use unibus_host::files::CredentialBundle;
 
 use crate::dev::Dev;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use unibus_host::warning::Warning;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, Upload};
-use unibus_proto::warning::Warning;
 
 use crate::Publisher;
 pub use crate::close::time_after_handlers;

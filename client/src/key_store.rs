@@ -23,7 +23,7 @@ use redb::{Database, DatabaseError, ReadOnlyDatabase, ReadOnlyTable, ReadableDat
 use ring::hmac;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use zeroize::Zeroizing;
 

@@ -150,7 +150,6 @@ use transport::platform::SharedPlatform;
 pub use transport::platform::{BoxError, Connection, Platform, TokioPlatform};
 pub use transport::trace::{in_same_trace, in_trace};
 pub use transport::vitals::{ConnectionChange, ConnectionEvent, ConnectionState};
-pub use unibus_proto as proto;
 #[doc(hidden)]
 pub use unibus_trust::Certified;
 pub use work::consumer::{Consumer, ConsumerUpdate, Fetched};
@@ -159,3 +158,9 @@ pub use work::{
     Backlog, ConsumerSetup, DeadLetter, DeadLetters, FailedJob, Job, JobError, JobOutcome, Jobs, LeasedJob, Notice,
     Worker, WorkerEnd, WorkerEvent,
 };
+
+/// The types that the SDK shares with nodes and with `unibusctl`: messages, ids, limits, identity files and warnings.
+pub mod proto {
+    pub use unibus_host::{files, input, warning};
+    pub use unibus_proto::*;
+}

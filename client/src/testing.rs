@@ -21,8 +21,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use serde::Deserialize;
+use unibus_host::files::{CredentialBundle, Identity};
 use unibus_macros::compiled_once;
-use unibus_proto::files::{CredentialBundle, Identity};
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::principal::Principal;

@@ -8,8 +8,8 @@ use crate::v1::{KeyEnd, KeyEndExtent};
 
 /// Identifies a user's key, an invitation's key or a device, by the first 16 bytes of a SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
-pub struct KeyId(#[cfg_attr(feature = "files", serde(with = "hex"))] pub [u8; 16]);
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
+pub struct KeyId(#[cfg_attr(feature = "serde", serde(with = "hex"))] pub [u8; 16]);
 
 impl KeyId {
     /// Returns the id of the key with this fingerprint, or decodes an id. Too few bytes give an id that no key has.
@@ -31,8 +31,8 @@ impl KeyId {
 
 /// The part of a [`KeyEnd`] that clients remember. In JSON, it is the pair of the extent's number and the time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize))]
-#[cfg_attr(feature = "files", serde(from = "(i32, u64)", into = "(i32, u64)"))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(from = "(i32, u64)", into = "(i32, u64)"))]
 pub struct End {
     /// The extent to which the key has ended.
     pub extent: KeyEndExtent,
@@ -93,7 +93,7 @@ impl End {
 
 /// The newest known end of each key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[cfg_attr(feature = "files", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct EndedKeys(BTreeMap<KeyId, End>);
 
 impl EndedKeys {
@@ -138,7 +138,7 @@ impl EndedKeys {
     }
 }
 
-#[cfg(all(test, feature = "files"))]
+#[cfg(all(test, feature = "serde"))]
 mod tests {
     use super::*;
 

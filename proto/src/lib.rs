@@ -4,8 +4,7 @@
 //!   of the Raft logs and the stored rows;
 //! - [`id`], [`principal`], [`subject`], [`position`]: domain types that cannot hold an invalid value;
 //! - [`audit`]: the chain of the audit log;
-//! - `backup`: backup folders; `stored`: the layouts of the files in them; `file_hash`: the hashes of those files;
-//! - [`input`]: text, addresses, sizes and durations as people write them;
+//! - `stored`: the layouts of the files of a snapshot; `file_hash`: the hashes of those files;
 //! - [`limits`]: the limits of the system; [`feature`]: the feature levels;
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its gRPC status, retry rule and outcome; [`reason`]: the causes
 //!   of errors;
@@ -16,12 +15,9 @@
 //! - [`signed`]: signed documents;
 //! - [`message_signature`]: the signatures of messages in signed rooms;
 //! - [`state`]: the signatures of keys, locks and schedules; [`timetable`]: the times at which schedules fire;
-//! - [`version`]: the version of this build;
-//! - [`warning`]: the warnings of `unibusctl` and the SDKs, with their codes.
+//! - [`version`]: the version of this build.
 
 pub mod audit;
-#[cfg(feature = "backup")]
-pub mod backup;
 pub mod code;
 pub mod delivery;
 #[doc(hidden)]
@@ -31,17 +27,9 @@ pub mod feature;
 pub mod fields;
 #[cfg(feature = "hash")]
 pub mod file_hash;
-#[cfg(feature = "files")]
-pub mod files;
 pub mod id;
-pub mod input;
 pub mod limits;
 pub mod message_signature;
-#[cfg(feature = "files")]
-#[doc(hidden)]
-pub mod open_files;
-#[cfg(feature = "files")]
-mod os;
 mod policy;
 pub mod position;
 pub mod principal;
@@ -50,7 +38,7 @@ mod quota;
 mod rate;
 pub mod reason;
 pub mod request;
-#[cfg(feature = "files")]
+#[cfg(feature = "restore")]
 pub mod restore;
 pub mod segment_id;
 pub mod signed;
@@ -62,7 +50,6 @@ pub mod timetable;
 #[doc(hidden)]
 pub mod validate;
 pub mod version;
-pub mod warning;
 mod wire;
 
 #[doc(hidden)]

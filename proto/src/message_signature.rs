@@ -1,6 +1,9 @@
 //! The signatures of messages in signed rooms. `MessageSignature` in `signed.proto` specifies the bytes.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::{Signer, SigningKey};
+use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use crate::id::{ClusterId, RoomId};
@@ -55,25 +58,16 @@ impl MessageSignature {
     }
 }
 
-#[cfg(feature = "files")]
-mod text {
-    use base64::Engine as _;
-    use base64::engine::general_purpose::STANDARD;
-    use prost::Message as _;
+impl MessageSignature {
+    /// Encodes the signature as a message header.
+    pub fn to_header(&self) -> Header {
+        Header { name: HEADER.into(), value: STANDARD.encode(self.encode_to_vec()) }
+    }
 
-    use super::{HEADER, Header, MessageSignature, split};
-
-    impl MessageSignature {
-        /// Encodes the signature as a message header.
-        pub fn to_header(&self) -> Header {
-            Header { name: HEADER.into(), value: STANDARD.encode(self.encode_to_vec()) }
-        }
-
-        /// Decodes the signature from a message's headers, and returns it with the headers that it covers. Returns
-        /// `None` if the signature is missing or malformed.
-        pub fn of_headers(headers: &[Header]) -> Option<(Self, &[Header])> {
-            let (value, covered) = split(headers)?;
-            Some((Self::decode(&*STANDARD.decode(value).ok()?).ok()?, covered))
-        }
+    /// Decodes the signature from a message's headers, and returns it with the headers that it covers. Returns
+    /// `None` if the signature is missing or malformed.
+    pub fn of_headers(headers: &[Header]) -> Option<(Self, &[Header])> {
+        let (value, covered) = split(headers)?;
+        Some((Self::decode(&*STANDARD.decode(value).ok()?).ok()?, covered))
     }
 }

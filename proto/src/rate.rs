@@ -1,9 +1,7 @@
-//! Validates, parses and formats a consumer's rate limit.
+//! Validates and formats a consumer's rate limit.
 
 use std::fmt;
-use std::str::FromStr;
 
-use crate::input::units;
 use crate::limits::RATE_COUNT_MAX;
 use crate::v1::Rate;
 
@@ -23,31 +21,6 @@ impl Rate {
     }
 }
 
-impl FromStr for Rate {
-    type Err = String;
-
-    /// Parses a rate such as `10/s` or `5/10m`, or `none`.
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "none" {
-            return Ok(Self::default());
-        }
-        let rate = parse_rate(text).ok_or_else(|| {
-            format!(
-                "rate: found {text:?}, expected a count above 0 and a period, such as 10/s, 600/m or 5/10s, or none"
-            )
-        })?;
-        rate.check().map(|()| rate)
-    }
-}
-
-fn parse_rate(text: &str) -> Option<Rate> {
-    let (count, period) = text.split_once('/')?;
-    let count = count.trim().parse::<u32>().ok().filter(|count| *count > 0)?;
-    let is_bare_unit = period.trim_start().starts_with(char::is_alphabetic);
-    let period = if is_bare_unit { units::duration(&format!("1{period}")) } else { units::duration(period) };
-    Some(Rate { count, period_ms: period.ok()?.as_millis() as u64 })
-}
-
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let fits = |(_, unit_ms): &(&str, u64)| self.period_ms > 0 && self.period_ms.is_multiple_of(*unit_ms);
@@ -56,33 +29,6 @@ impl fmt::Display for Rate {
             (0, _) => f.write_str("none"),
             (count, 1) => write!(f, "{count}/{unit}"),
             (count, number) => write!(f, "{count}/{number}{unit}"),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_rate_is_printed_as_it_was_written() {
-        assert_eq!("5/10s".parse(), Ok(Rate { count: 5, period_ms: 10_000 }));
-        for text in ["none", "10/s", "600/m", "5/10s", "3/1500ms", "1000000/d"] {
-            assert_eq!(text.parse::<Rate>().unwrap().to_string(), text);
-        }
-    }
-
-    #[test]
-    fn a_period_is_read_like_any_duration() {
-        for (text, period_ms) in [("5/min", 60_000), ("5 / hour", 3_600_000), ("5/1.5s", 1_500), ("5/1m30s", 90_000)] {
-            assert_eq!(text.parse(), Ok(Rate { count: 5, period_ms }), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_rate_outside_the_limits_is_refused() {
-        for text in ["", "10", "0/s", "-1/s", "1/0s", "1/999ms", "1/25h", "1000001/s", "1/5", "1/9999999999999999d"] {
-            assert!(text.parse::<Rate>().is_err(), "{text}");
         }
     }
 }

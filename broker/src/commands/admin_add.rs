@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::user_service_client::UserServiceClient;

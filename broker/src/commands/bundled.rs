@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
-use unibus_proto::files::{Exposure, holds_secret};
+use unibus_host::files::{Exposure, holds_secret};
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::Identity;
 use unibus_raft_store::identity::IdentityError;

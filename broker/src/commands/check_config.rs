@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
 use rustix::fs::FlockOperation;
-use unibus_proto::input::address;
+use unibus_host::input::address;
 use unibus_raft_store::identity::{Agreed, LOCK};
 use unibus_raft_store::{Identity, StoreConfig};
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
-use unibus_proto::input::address;
+use unibus_host::input::address;
 
 use super::args::CheckHost;
 use crate::os;

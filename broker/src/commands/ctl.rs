@@ -8,8 +8,8 @@ use std::{env, fs};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use unibus_host::files::{self, Profile};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::files::{self, Profile};
 use unibus_proto::id::NodeId;
 
 use crate::setup::plan::{self, Ledger, Member};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::PublicCard;
-use unibus_proto::input::address;
+use unibus_host::files::PublicCard;
+use unibus_host::input::address;
 use unibus_proto::limits::SPARES_MAX;
 
 use super::args::PlanArgs;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use unibus_proto::files::holds_secret;
+use unibus_host::files::holds_secret;
 
 use super::args::{Admin, AdminAdd, BundleOptions, CheckConfig, Cli, Command, Probe, Recover, Restore, Run};
 use super::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use prost::Message;
+use unibus_host::backup::{BackupDir, cluster_of, files_of};
 use unibus_machine::key::Key;
-use unibus_proto::backup::{BackupDir, cluster_of, files_of};
 use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL};
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
 use unibus_proto::row::{ClusterRow, GroupRow, NodeRow, RoomRow};

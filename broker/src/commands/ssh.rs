@@ -7,7 +7,7 @@ use std::mem::ManuallyDrop;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use unibus_proto::input::text::shell_word;
+use unibus_host::input::text::shell_word;
 use zeroize::Zeroizing;
 
 /// The standard input of a command on a host.

@@ -4,8 +4,8 @@ use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use unibus_proto::backup::BackupDir;
-use unibus_proto::backup::stream::Streamed;
+use unibus_host::backup::BackupDir;
+use unibus_host::backup::stream::Streamed;
 
 const UNPACKED_DIR_SUFFIX: &str = ".backup";
 

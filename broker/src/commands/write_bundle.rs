@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rustix::fs::Access;
-use unibus_proto::files::{Exposure, warn_if_exposed};
+use unibus_host::files::{Exposure, warn_if_exposed};
 use unibus_proto::id::ClusterId;
 
 use crate::env::SystemRng;

@@ -1,7 +1,7 @@
 //! Manages the process's limit on open files, which the store's files and the client connections share.
 
+use unibus_host::open_files::{self, AMPLE, limit};
 use unibus_proto::limits::CONNECTIONS_MAX;
-use unibus_proto::open_files::{self, AMPLE, limit};
 
 /// Number of file descriptors that are reserved for storage and not used for connections: 64 segment files for each of
 /// eight shards, plus the write-ahead log and the key-value database.

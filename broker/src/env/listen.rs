@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 use socket2::{Domain, Socket, Type};
-use unibus_proto::open_files;
+use unibus_host::open_files;
 
 use super::limits::Limit;
 

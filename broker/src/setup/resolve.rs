@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use ed25519_dalek::SigningKey;
 use rustix::fs::Access;
-use unibus_proto::files::is_own_group;
+use unibus_host::files::is_own_group;
 use unibus_proto::id::NodeId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::ConfigValue;

@@ -14,7 +14,7 @@ use unibus_broker::api;
 use unibus_broker::env::{ProductionEnv, SystemClock, SystemRng};
 use unibus_broker::node::Node;
 use unibus_broker::service::Caller;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;

@@ -12,7 +12,7 @@ use unibus_broker::setup::plan::{self, Host, PlanError, Renewal, Tuning};
 use unibus_broker::setup::resolve;
 use unibus_proto::signed::sha256;
 
-#[path = "../../../proto/tests/forms/mod.rs"]
+#[path = "../../../client/host/tests/forms/mod.rs"]
 mod forms;
 mod hosts;
 mod written;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::service::Routes;
 use unibus_broker_core::service::Caller;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::message_signature::Content;
 use unibus_proto::v1::*;
 use unibus_sim::sim::node;

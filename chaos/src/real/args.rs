@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use unibus_proto::input::units;
+use unibus_host::input::units;
 
 use super::fault::Chances;
 use super::floor::FloorConfig;

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use unibus_client::state::{Lock, RoomState};
 use unibus_client::{Error, ErrorCode, Position, Received, RoomPublisher, Start, Unibus};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::RoomId;
 use unibus_sim::backups::Saved;
 use unibus_sim::sim::executor::Domain;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use unibus_proto::input::text::shell_word;
+use unibus_host::input::text::shell_word;
 
 /// Maximum length in bytes of a command line that is shown in full. A longer one is shown without its long arguments.
 const COMMAND_BYTES_MAX: usize = 400;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde_json::{Map, Value, json};
-use unibus_proto::warning::Topic;
+use unibus_host::warning::Topic;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::redact::without_own_credentials;
@@ -54,7 +54,7 @@ impl Output {
     /// secret files.
     pub fn install(self) {
         OF_PROCESS.get_or_init(|| self);
-        unibus_proto::files::on_exposure(|warning| Self::of_process().warn(warning));
+        unibus_host::files::on_exposure(|warning| Self::of_process().warn(warning));
     }
 
     /// Returns the output that the command line has chosen, for code that no command passes it to.

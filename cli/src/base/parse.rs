@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use unibus_client::{Client, MessageRef, Profiles, RoomKey, Start};
+use unibus_host::input::units;
 use unibus_proto::id::GroupId;
-use unibus_proto::input::units;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
@@ -59,8 +59,7 @@ pub fn positive_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses the rate of a consumer, such as `10/s` or `none`.
 pub fn delivery_rate(text: &str) -> Result<unibus_proto::v1::Rate, String> {
-    let rate: unibus_proto::v1::Rate = text.trim().parse()?;
-    rate.check().map(|()| rate)
+    unibus_host::input::rate::parse(text.trim())
 }
 
 /// Returns whether `name` is a safe file name: a single path component, without a leading dot or control characters.

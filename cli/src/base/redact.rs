@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use regex_lite::{Captures, Regex};
-use unibus_proto::files::{InvitationToken, holds_secret};
+use unibus_host::files::{InvitationToken, holds_secret};
 
 /// The text that replaces a redacted secret.
 const REDACTION_MARK: &str = "[removed]";

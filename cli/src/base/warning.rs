@@ -1,8 +1,8 @@
 //! The forms in which a [`Warning`] reaches a program, and the refusal that `--strict` makes of it.
 
 use serde_json::{Value, json};
-use unibus_proto::warning::Topic;
-pub use unibus_proto::warning::{Warning, WarningCode};
+use unibus_host::warning::Topic;
+pub use unibus_host::warning::{Warning, WarningCode};
 
 use crate::base::exit::{Failure, Result};
 

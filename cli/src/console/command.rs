@@ -1,6 +1,6 @@
 //! The commands of `unibusctl` that pages show beside their actions.
 
-use unibus_proto::input::text::shell_word;
+use unibus_host::input::text::shell_word;
 
 use crate::base::again::CommandLine;
 use crate::session::Global;

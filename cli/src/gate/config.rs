@@ -12,8 +12,8 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
-use unibus_proto::files::Exposure;
-use unibus_proto::input::text;
+use unibus_host::files::Exposure;
+use unibus_host::input::text;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use zeroize::Zeroizing;
 

@@ -48,7 +48,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use unibus_client::Unibus;
-use unibus_proto::files::data_dir;
+use unibus_host::files::data_dir;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;

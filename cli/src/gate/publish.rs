@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::json;
 use unibus_client::headers::{REACTION_TO, REPLY_TO, THREAD, TO};
 use unibus_client::{Ack, ErrorCode, Message, Reason};
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use unibus_proto::limits::{
     BODY_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
 };

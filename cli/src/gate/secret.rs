@@ -7,8 +7,8 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use ring::hmac;
-use unibus_proto::files::Exposure;
-use unibus_proto::input::text;
+use unibus_host::files::Exposure;
+use unibus_host::input::text;
 use zeroize::Zeroizing;
 
 use super::contents::FileCache;

@@ -19,7 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
 use tokio_rustls::TlsAcceptor;
-use unibus_proto::open_files;
+use unibus_host::open_files;
 
 use crate::base::stop::ShutdownSignal;
 use crate::base::warning::{Warning, WarningCode};

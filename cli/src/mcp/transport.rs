@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, Stdout};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 
 /// Maximum length of a request line in bytes. No model produces a longer request.
 const LINE_BYTES_MAX: usize = 4 << 20;

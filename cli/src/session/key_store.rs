@@ -6,8 +6,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use unibus_client::{Error, ErrorCode, internal};
+use unibus_host::files::data_dir;
 use unibus_proto::code::Outcome;
-use unibus_proto::files::data_dir;
 
 use crate::base::exit::Failure;
 use crate::base::output::Output;

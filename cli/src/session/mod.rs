@@ -16,9 +16,9 @@ use unibus_client::{
     Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, Reason, RoomPublisher,
     Situation, Unibus, internal,
 };
+use unibus_host::files::Identity;
+use unibus_host::input::address;
 use unibus_proto::code::{ErrorCode, Outcome};
-use unibus_proto::files::Identity;
-use unibus_proto::input::address;
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Exit, Failure, Happened, Result};

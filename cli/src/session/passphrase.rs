@@ -6,8 +6,8 @@ use std::io::{self, BufRead, IsTerminal};
 use std::path::Path;
 
 use unibus_client::Environment;
-use unibus_proto::files::FileError;
-use unibus_proto::input::text;
+use unibus_host::files::FileError;
+use unibus_host::input::text;
 use zeroize::Zeroizing;
 
 use crate::base::exit::{Failure, Result};

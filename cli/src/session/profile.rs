@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use unibus_client::{ProfileChoice as Source, Profiles, learnt_path};
-use unibus_proto::files::{FileError, PUBLIC_MODE, Profile, config_dir, profile_path, rewrite};
+use unibus_host::files::{FileError, PUBLIC_MODE, Profile, config_dir, profile_path, rewrite};
 use unibus_proto::id::ClusterId;
 
 use crate::base::exit::{Failure, Result};

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, ReadBuf};
-use unibus_proto::input::text::Decoder;
+use unibus_host::input::text::Decoder;
 
 /// Maximum number of bytes that are read to measure a line that is too long, so that an error can state its size.
 const OVERLONG_LINE_COUNTED_BYTES_MAX: u64 = 1 << 30;

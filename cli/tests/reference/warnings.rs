@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use unibus_proto::warning::{Topic, WarningCode};
+use unibus_host::warning::{Topic, WarningCode};
 
 use crate::{assert_current, introduction};
 

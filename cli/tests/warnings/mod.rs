@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use unibus_proto::warning::{Topic, WarningCode};
+use unibus_host::warning::{Topic, WarningCode};
 
 use crate::dev::{Dev, Home};
 use crate::live::positions::restore;

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use regex_lite::Regex;
-use unibus_proto::warning::{Topic, WarningCode};
+use unibus_host::warning::{Topic, WarningCode};
 
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -55,7 +55,7 @@ fn every_warning_has_a_code_of_the_table() {
                 assert!(!uncoded.is_match(&place), "{} gives a warning without a code: {place}", path.display());
                 for found in named.captures_iter(&place) {
                     let is_known = WarningCode::ALL.iter().any(|code| code.as_str() == &found[1]);
-                    assert!(is_known, "{}: proto/src/warning.rs lacks the code {}", path.display(), &found[1]);
+                    assert!(is_known, "{}: client/host/src/warning.rs lacks the code {}", path.display(), &found[1]);
                 }
             }
         }

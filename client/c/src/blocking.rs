@@ -12,8 +12,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
+use unibus_client::proto::files::Identity;
 use unibus_client::{Credentials, Error, ErrorCode, Item, Message, Messages, RoomPublisher, Unibus};
-use unibus_proto::files::Identity;
 
 /// A signed-in client of the blocking C interface, with the runtime on which its calls run.
 pub struct UnibusClient {

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use unibus_client::proto::v1::{ConsumerSettings, Rate};
+use unibus_client::proto::input;
+use unibus_client::proto::v1::ConsumerSettings;
 use unibus_client::{ConsumerSetup, Error, Job, JobOutcome, Start, Unibus};
 
 use crate::protocol::{Position, encode, invalid};
@@ -64,7 +65,7 @@ impl Consumer {
     /// Creates the consumer unless it exists.
     pub async fn ensure(&self, bus: &Unibus) -> Result<(), Error> {
         let Self { ack_wait_ms, retry_ms, deliveries_max, .. } = *self;
-        let rate = self.rate.as_deref().map(str::parse::<Rate>).transpose().map_err(invalid)?;
+        let rate = self.rate.as_deref().map(input::rate::parse).transpose().map_err(invalid)?;
         let setup = ConsumerSetup::default()
             .start(self.start.map_or(Start::Earliest, Start::from))
             .key(self.key.as_deref().unwrap_or_default())

@@ -2,9 +2,9 @@
 
 use std::slice;
 
+use unibus_host::files::{Identity, PublicCard, Root};
 use unibus_macros::compiled_once;
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::CERTIFICATE_LINKS_MAX;
 use unibus_proto::principal::Principal;
@@ -16,12 +16,11 @@ use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 use unibus_trust::{Certified, passes_through};
 
 use super::ending::{certificate_of, common_rights};
-use crate::Reason;
 use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::rpc::paging::list_all;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode, RoomCreation};
+use crate::{Client, Error, ErrorCode, Reason, RoomCreation};
 
 unary!(certificate_put, TrustServiceClient, put_certificate, v1::PutCertificateRequest, v1::PutCertificateResponse);
 unary!(read uncertified_page, TrustServiceClient, list_uncertified, v1::ListUncertifiedRequest, v1::ListUncertifiedResponse);

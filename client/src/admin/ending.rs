@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use unibus_host::files::Root;
 use unibus_proto::ended::{End, EndedKeys, KeyId};
-use unibus_proto::files::Root;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::limits::CERTIFICATE_FILTERS_MAX;
 use unibus_proto::signed::sha256;

@@ -1,8 +1,8 @@
 //! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
 //! needs verified rosters.
 
+use unibus_host::files::InvitationToken;
 use unibus_macros::compiled_once;
-use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::invitation_service_client::InvitationServiceClient;

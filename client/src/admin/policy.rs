@@ -1,7 +1,7 @@
 //! The cluster's policy for new rooms, and the calls that check its security posture.
 
+use unibus_host::files::Identity;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Identity;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::policy_service_client::PolicyServiceClient;
 use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};

@@ -3,9 +3,9 @@
 //! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
 //! sign them, it fails before changing anything.
 
+use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::signed::sha256;

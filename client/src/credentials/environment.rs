@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use unibus_proto::files::{
+use unibus_host::files::{
     CredentialBundle, FileError, Identity, Profile, check_secret, config_dir, data_dir, holds_secret, profile_path,
     warn_if_exposed,
 };
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use zeroize::Zeroizing;
 
 use super::{Credentials, CredentialsError, Profiles, command, parts};

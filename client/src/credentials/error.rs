@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use unibus_proto::files::FileError;
+use unibus_host::files::FileError;
 
 use super::environment::PASSPHRASE_FILE_VARIABLE;
 use crate::{Error, ErrorCode};

@@ -6,8 +6,8 @@
 
 use ed25519_dalek::SigningKey;
 use ring::hmac;
+use unibus_host::files::{Identity, PublicCard, Root};
 use unibus_macros::compiled_once;
-use unibus_proto::files::{Identity, PublicCard, Root};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;

@@ -15,8 +15,8 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use unibus_host::files::{CredentialBundle, Identity};
 use unibus_macros::compiled_once;
-use unibus_proto::files::{CredentialBundle, Identity};
 
 pub use environment::Environment;
 pub use error::CredentialsError;
@@ -89,7 +89,7 @@ impl Credentials {
         let source = "credential bundle";
         let remedy = environment::BUNDLE_REMEDY;
         // A program that reads a file as UTF-8 keeps its byte-order mark.
-        let text = unibus_proto::input::text::decode(text.as_bytes());
+        let text = unibus_host::input::text::decode(text.as_bytes());
         let text = text.map_err(|error| CredentialsError::new(format!("{source}: {error}"), remedy))?;
         let bundle = CredentialBundle::parse(Path::new(source), &text);
         let bundle = bundle.map_err(|error| CredentialsError::from_identity_error(&error, remedy))?;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use unibus_proto::files::{Root, trust_path};
-use unibus_proto::input::{address, text};
+use unibus_host::files::{Root, trust_path};
+use unibus_host::input::{address, text};
 
 use super::CredentialsError;
 use super::command::read_all;

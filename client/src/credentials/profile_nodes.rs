@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use unibus_proto::files::{PUBLIC_MODE, rewrite};
+use unibus_host::files::{PUBLIC_MODE, rewrite};
 
 use crate::{Client, ClientConfig};
 

@@ -4,8 +4,8 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::{holds_secret, profile_path};
-use unibus_proto::input::text;
+use unibus_host::files::{holds_secret, profile_path};
+use unibus_host::input::text;
 
 /// The profile that `unibus-node dev` creates.
 const DEFAULT_PROFILE: &str = "dev";
@@ -46,7 +46,7 @@ pub struct Profiles {
 }
 
 impl Profiles {
-    /// The profiles in a directory such as [`config_dir`](unibus_proto::files::config_dir).
+    /// The profiles in a directory such as [`config_dir`](unibus_host::files::config_dir).
     pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }

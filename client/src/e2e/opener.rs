@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use prost::Message as _;
+use unibus_host::warning::WarningCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
-use unibus_proto::warning::WarningCode;
 
 use super::messages::ahead::ParallelDecryption;
 use super::messages::reading::Opened;

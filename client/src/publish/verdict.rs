@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use unibus_host::warning::{Warning, WarningCode};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::MESSAGE_ID_LIFETIME;
 use unibus_proto::reason::phrase::OTHER_CONTENT;
-use unibus_proto::warning::{Warning, WarningCode};
 
 use crate::Reason;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, MessageId};

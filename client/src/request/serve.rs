@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee, is_marked};
 use unibus_proto::subject::Subject;
-use unibus_proto::warning::WarningCode;
 
 use super::dispatcher::{Dispatcher, DispatcherGuard};
 use super::line::Listener;
@@ -21,8 +21,7 @@ use super::protocol::{failure_reply, ignore_transient};
 use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
 use crate::headers::FAILED;
 use crate::transport::platform::{SharedPlatform, timeout};
-use crate::transport::trace;
-use crate::transport::warnings;
+use crate::transport::{trace, warnings};
 use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError};
 
 /// Default time limit of a handler. It is far longer than requesters wait, yet a hung handler frees its place.

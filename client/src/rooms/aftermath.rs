@@ -1,8 +1,8 @@
 //! The order of the steps that end a key, a device or a right, once the nodes have accepted the change. Until the steps
 //! are done, only the nodes enforce it, and a faulty node could go on showing the key to other devices.
 
+use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
-use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 

@@ -5,8 +5,8 @@ pub(crate) mod aftermath;
 pub(crate) mod key_uses;
 pub(crate) mod succession;
 
+use unibus_host::files::Root;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;

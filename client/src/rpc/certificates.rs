@@ -1,9 +1,9 @@
 //! Fetches certificates, and verifies them against the root in the client's credentials.
 
 use bytes::Bytes;
+use unibus_host::files::Root;
 use unibus_macros::compiled_once;
 use unibus_proto::ended::{EndedKeys, KeyId};
-use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
@@ -15,10 +15,9 @@ use unibus_trust::{CertificateError, Certified, is_void, mutants, signer_ids, ve
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;
 use super::spare_admin::is_agent_answer_room;
-use crate::Reason;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode};
+use crate::{Client, Error, ErrorCode, Reason};
 
 unary!(read room_creation_get, TrustServiceClient, get_room_creation, v1::GetRoomCreationRequest, v1::GetRoomCreationResponse);
 unary!(read certificates_get, TrustServiceClient, get_certificates, v1::GetCertificatesRequest, GetCertificatesResponse);

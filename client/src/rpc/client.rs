@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use unibus_host::files::Identity;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, ProducerId, RequestId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;

@@ -3,12 +3,12 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
+use unibus_host::files::Identity;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Identity;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::device_service_client::DeviceServiceClient;
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
-use unibus_proto::warning::WarningCode;
 
 use super::signing::node_lie_error;
 use crate::transport::core::unary;

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use unibus_host::files::Root;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Root;
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
@@ -19,10 +19,9 @@ use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEven
 
 use super::rooms::{ROSTER_CONFLICTS_MAX, RoomKey};
 use super::succession::Memberships;
-use crate::Reason;
 use crate::transport::core::unary;
 use crate::transport::nodes::Target;
-use crate::{Client, Error, ErrorCode};
+use crate::{Client, Error, ErrorCode, Reason};
 
 unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
 

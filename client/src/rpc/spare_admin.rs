@@ -1,7 +1,7 @@
 //! The spare admin: the root as a second admin of rooms, so that a room outlives the loss of its creator's key.
 
+use unibus_host::files::Root;
 use unibus_macros::compiled_once;
-use unibus_proto::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{AppendRosterResponse, Room, RoomRole, RosterEvent, RosterOp};

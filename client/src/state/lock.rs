@@ -11,9 +11,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::v1::{Fence, RenewLockRequest, StateKind, WriteOutcome, WriteStateResponse};
-use unibus_proto::warning::WarningCode;
 
 use super::watch::WATCH_WAIT;
 use super::write::unexpected_outcome_error;
@@ -22,8 +22,7 @@ use crate::Error;
 use crate::bus::closing::{Closing, Participant};
 use crate::bus::invalid_error;
 use crate::transport::platform::timeout;
-use crate::transport::retries;
-use crate::transport::warnings;
+use crate::transport::{retries, warnings};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// A holder considers its lock lost this long before it can expire, because the cluster's clock can jump that far when

@@ -36,12 +36,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
 use unibus_proto::v1::{GetStateRequest, StateEntry};
-use unibus_proto::warning::WarningCode;
 
 pub use browse::{EntryPage, History};
 pub use entry::Entry;

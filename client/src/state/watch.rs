@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::{ListStateRequest, StateEntry, StateKind, WatchStateRequest, WatchStateResponse};
-use unibus_proto::warning::WarningCode;
 
 use super::{Entry, RoomState, StateError};
 use crate::e2e::{Refusal, ValueRank};

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use unibus_host::warning::WarningCode;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     ContentMatch, Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest,
     WriteStateResponse,
 };
 use unibus_proto::validate::check_write;
-use unibus_proto::warning::WarningCode;
 
 use super::resume::CLOCK_SKEW_MAX_MS;
 use super::when::{millis_rounded_up, stable_description};

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
+use unibus_host::files::Identity;
+use unibus_host::warning::Warning;
 use unibus_proto::code::Outcome;
-use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId};
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 use unibus_proto::v1::{ActorProof, GetTopologyRequest, GetTopologyResponse};
-use unibus_proto::warning::Warning;
 
 use crate::transport::config::ClientConfig;
 use crate::transport::event::EventBroadcaster;

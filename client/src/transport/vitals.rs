@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use unibus_proto::warning::WarningCode;
+use unibus_host::warning::WarningCode;
 
 use crate::Error;
 use crate::transport::event::EventBroadcaster;

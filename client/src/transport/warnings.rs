@@ -1,7 +1,7 @@
 //! The outlet through which every warning of the SDK leaves it.
 
 use parking_lot::Mutex;
-use unibus_proto::warning::Warning;
+use unibus_host::warning::Warning;
 
 type Listener = Box<dyn Fn(Warning) + Send>;
 

@@ -302,7 +302,7 @@ fn node_lie_error(user: &Handle, what: &str) -> Error {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use unibus_proto::files::Identity;
+    use unibus_host::files::Identity;
     use unibus_proto::v1::{DeviceEnd, EndedDevice};
 
     use super::*;

@@ -2,12 +2,12 @@
 //! for the first time, so it needs a creator who is entitled to the subject. A person's device needs only a certified
 //! one. Refusals are not cached, so a new certificate takes effect at the next attempt.
 
+use unibus_host::warning::WarningCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
-use unibus_proto::warning::WarningCode;
 use unibus_trust::Roster;
 
 use super::rooms::VerifiedRooms;

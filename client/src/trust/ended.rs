@@ -1,8 +1,8 @@
 //! Keeps the ends of keys in the key store, and withholds room keys from what has ended.
 
+use unibus_host::warning::WarningCode;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::reason::phrase::NODE_LIES;
-use unibus_proto::warning::WarningCode;
 use unibus_trust::{Roster, mutants};
 
 use super::acquaintance::VerifiedDevices;

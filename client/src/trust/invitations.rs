@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use unibus_host::files::{InvitationToken, Root};
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::files::{InvitationToken, Root};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
 use unibus_proto::reason::phrase::{INVITATION_PENDING, NODE_LIES};

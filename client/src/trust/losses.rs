@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
+use unibus_host::warning::WarningCode;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::warning::WarningCode;
 use unibus_trust::Roster;
 
 use super::verifier::Verifier;

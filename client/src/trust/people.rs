@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use unibus_host::files::PublicCard;
+use unibus_host::warning::WarningCode;
 use unibus_proto::ended::{End, KeyId};
-use unibus_proto::files::PublicCard;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
-use unibus_proto::warning::WarningCode;
 
 use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::file::contradiction_error;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use unibus_proto::files::Root;
+use unibus_host::files::Root;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;

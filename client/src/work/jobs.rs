@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::position::Sequence;
-use unibus_proto::warning::WarningCode;
 
 use super::content::count_jobs_that_fit;
 use super::lease::{self, Lease};
@@ -17,8 +17,7 @@ use super::source::{Delivery, FETCH_WAIT, JobSource};
 use super::{Job, JobError, JobOutcome, Notice};
 use crate::bus::invalid_error;
 use crate::e2e::Refusal;
-use crate::transport::retries;
-use crate::transport::warnings;
+use crate::transport::{retries, warnings};
 use crate::{Consumer, Error, ErrorCode, Received, in_same_trace};
 
 /// Maximum number of undecryptable messages that are remembered until the program calls [`Jobs::take_deferred`].

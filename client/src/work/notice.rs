@@ -4,8 +4,8 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use unibus_host::warning::{Warning, WarningCode};
 use unibus_proto::position::Sequence;
-use unibus_proto::warning::{Warning, WarningCode};
 
 use crate::e2e::Refusal;
 use crate::{Error, ErrorCode, Received};

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{Mutex, OnceCell};
+use unibus_host::warning::WarningCode;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{self, settlement::Outcome};
-use unibus_proto::warning::WarningCode;
 
 use super::consumer::{FetchAnswer, FetchSize, OpenFetch, Report};
 use super::lease::{self, Lease};

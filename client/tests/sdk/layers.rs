@@ -37,6 +37,7 @@ const PRODUCT: [&str; 10] = [
     "raft-store/src",
     "broker/core/src",
     "broker/src",
+    "client/host/src",
     "client/src",
     "client/c/src",
     "client/go",

@@ -12,9 +12,9 @@ use std::{fs, io};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use unibus_proto::files::holds_secret;
+use unibus_host::files::holds_secret;
+use unibus_host::input::text;
 use unibus_proto::id::ClusterId;
-use unibus_proto::input::text;
 use unibus_proto::signed::sha256;
 use zeroize::{Zeroize, Zeroizing};
 

@@ -12,8 +12,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
-use unibus_proto::files::{Exposure, warn_if_exposed};
-use unibus_proto::input::text;
+use unibus_host::files::{Exposure, warn_if_exposed};
+use unibus_host::input::text;
 
 use super::bundle;
 

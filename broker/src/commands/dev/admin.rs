@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::{self, FileError, Identity, Profile};
+use unibus_host::files::{self, FileError, Identity, Profile};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::v1::DeviceKind;
 use unibus_raft_store::env::{Clock, Rng};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::process::Command;
-use unibus_proto::files::root_path;
-use unibus_proto::input::text::shell_word;
+use unibus_host::files::root_path;
+use unibus_host::input::text::shell_word;
 
 use super::admin::Admin;
 use crate::commands::ctl::{CLI_PROGRAM_NAME, find_beside_executable, find_on_path, find_program};

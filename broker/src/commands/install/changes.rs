@@ -3,7 +3,7 @@
 use std::io::{BufRead, IsTerminal};
 use std::path::Path;
 
-use unibus_proto::input::address;
+use unibus_host::input::address;
 
 use super::wait;
 use crate::commands::args::Install;

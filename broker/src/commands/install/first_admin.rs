@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
-use unibus_proto::files::{self, Identity, PUBLIC_MODE, Profile, PublicCard, rewrite};
+use unibus_host::files::{self, Identity, PUBLIC_MODE, Profile, PublicCard, rewrite};
+use unibus_host::input::address;
 use unibus_proto::id::Handle;
-use unibus_proto::input::address;
 use unibus_proto::v1::DeviceKind;
 use unibus_raft_store::env::{Clock, Rng};
 

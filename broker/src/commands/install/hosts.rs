@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::input::text::shell_word;
+use unibus_host::input::text::shell_word;
 use unibus_raft_store::identity::WAL_DIR;
 
 use super::{Editions, edition_of, first_admin, pack};

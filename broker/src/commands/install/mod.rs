@@ -18,7 +18,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use unibus_proto::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
+use unibus_host::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
 
 use self::changes::Changes;
 pub(super) use self::first_admin::ROOT_FILE;

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
-use unibus_proto::files::holds_secret;
-use unibus_proto::input::{text, units};
+use unibus_host::files::holds_secret;
+use unibus_host::input::{text, units};
 
 use super::ConfigError;
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use unibus_proto::input::address;
+use unibus_host::input::address;
 use unibus_raft_store::env::Rng;
 
 use super::folder::{NewNode, StartMode};

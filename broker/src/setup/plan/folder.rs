@@ -9,9 +9,9 @@ use std::time::SystemTime;
 
 use ed25519_dalek::SigningKey;
 use rcgen::PublicKeyData;
-use unibus_proto::files::{PRIVATE_MODE, rewrite};
+use unibus_host::files::{PRIVATE_MODE, rewrite};
+use unibus_host::input::address;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::address;
 use zeroize::Zeroizing;
 
 use super::{Host, Plan, PlanError, PlanNode, Tuning};

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
+use unibus_host::input::address;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::address;
 
 use super::folder::replace_file;
 use super::spares::Spare;

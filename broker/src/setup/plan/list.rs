@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
-use unibus_proto::input::address;
+use unibus_host::input::address;
 
 use super::{ClusterFile, Host, PlanError, default_shards};
 use crate::setup::config::{self, CLUSTER_KEYS, ConfigError, SHARED_KEYS, SharedSettings};

@@ -12,8 +12,8 @@ use std::time::SystemTime;
 
 use ed25519_dalek::SigningKey;
 use serde::Deserialize;
+use unibus_host::input::address;
 use unibus_proto::id::{ClusterId, NodeId};
-use unibus_proto::input::address;
 use unibus_proto::limits::{NODES_MAX, SHARDS_DEFAULT, SHARDS_MAX};
 use unibus_raft_store::env::Rng;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
-use unibus_proto::files::inherit_access;
+use unibus_host::files::inherit_access;
 
 use super::PlanError;
 use super::folder::create_dir;

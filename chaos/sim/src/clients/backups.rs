@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use openraft_rt::AsyncRuntime;
 use unibus_client::{Client, Error, ErrorCode};
-use unibus_proto::backup::files_of;
+use unibus_host::backup::files_of;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::BackupRecord;

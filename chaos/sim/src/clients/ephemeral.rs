@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use unibus_client::{Client, Error, Item, Start, SubscribeOptions};
+use unibus_host::files::Identity;
 use unibus_proto::code::Outcome as Happened;
-use unibus_proto::files::Identity;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 

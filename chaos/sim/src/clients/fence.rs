@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use unibus_client::{Client, Error, Item, Start, SubscribeOptions};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::Handle as User;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::SubjectFilter;

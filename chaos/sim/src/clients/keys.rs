@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft_rt::AsyncRuntime;
 use unibus_client::Client;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::v1::{ClaimKeysRequest, ClaimKeysResponse, DeviceName, OneTimeKey, PublishKeysRequest, Signed};
 

@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Either, select};
 use openraft_rt::AsyncRuntime;
 use unibus_client::{Client, Error, ErrorCode, Start};
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};

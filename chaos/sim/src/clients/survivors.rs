@@ -9,7 +9,7 @@ use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
 use unibus_client::internal::open_sealed;
 use unibus_client::{Client, Consumer, Error, Item, Message, RoomSettings, Start, SubscribeOptions, Subscription};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
+use unibus_host::input::units;
 use unibus_proto::id::NodeId;
-use unibus_proto::input::units;
 
 use super::{Fault, Plan, Target, Timed};
 use crate::sim::random::Random;

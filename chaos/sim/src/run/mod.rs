@@ -18,7 +18,7 @@ use futures::future::OptionFuture;
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use unibus_client::Client;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::{NodeId, RequestId, RoomId};
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{AddUserRequest, DeviceKind, UserRole};

@@ -10,7 +10,7 @@ use prost::Message as _;
 use unibus_client::e2e::{KeyStore, Refusal, Sealer, Trust};
 use unibus_client::internal::open_sealed;
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Received, Start, SubscribeOptions};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::DeviceId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use unibus_client::e2e::{Opener, Refusal, Sealer};
 use unibus_client::internal::open_sealed;
 use unibus_client::{Client, ClientConfig, Error, Item, Received, RosterChange, Start, SubscribeOptions};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;

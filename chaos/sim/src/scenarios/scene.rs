@@ -6,7 +6,7 @@ use std::time::Duration;
 use unibus_client::e2e::{Refusal, Sealer};
 use unibus_client::internal::open_sealed;
 use unibus_client::{Client, Error, Item, RoomSettings, Start, SubscribeOptions};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
 

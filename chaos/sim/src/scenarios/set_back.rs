@@ -8,7 +8,7 @@ use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::{Refusal, Sealer};
 use unibus_client::internal::open_sealed;
 use unibus_client::{Error, Platform};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};

@@ -10,7 +10,7 @@ use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
 use unibus_client::internal::{on_warning, open_sealed};
 use unibus_client::{Error, Platform};
-use unibus_proto::warning::WarningCode;
+use unibus_host::warning::WarningCode;
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::invariants::Violation;

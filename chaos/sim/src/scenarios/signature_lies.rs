@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use unibus_client::e2e::{InvitationTerms, Refusal, Sealer, Trust};
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Received};
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::RoomId;
 use unibus_proto::message_signature::Content;
 use unibus_proto::position::Sequence;

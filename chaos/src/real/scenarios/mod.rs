@@ -14,7 +14,7 @@ pub mod short_lived;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use unibus_proto::input::units;
+use unibus_host::input::units;
 
 use super::args::{Nodes, parse_fraction, parse_seed};
 use super::load::{LoadConfig, MIXED};

@@ -6,7 +6,7 @@ use unibus_client::EndReport;
 use unibus_client::e2e::InvitationTerms;
 use unibus_client::internal::Aftermath;
 use unibus_client::{Ending, Error};
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::{Handle, NodeId, RequestId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::user_service_client::UserServiceClient;

@@ -1,7 +1,7 @@
 //! New secrets for services. The model does not change: consumers, jobs, ids, values and schedules must all go on.
 
 use unibus_client::{Ending, Keeper, keeper_identity};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::DeviceKind;
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use unibus_client::e2e::{InvitationTerms, Opening};
 use unibus_client::{Ending, Error, Keeper, Start, keeper_identity};
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::signed::{sha256, stand_in_device};
 use unibus_proto::subject::Subject;

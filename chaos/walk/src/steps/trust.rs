@@ -1,7 +1,7 @@
 //! The root, services that have only their bundle, and strangers who take subjects.
 
 use unibus_client::{Error, ErrorCode};
-use unibus_proto::files::{Identity, Root};
+use unibus_host::files::{Identity, Root};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;

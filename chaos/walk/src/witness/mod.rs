@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use unibus_client::RoomSettings;
-use unibus_proto::files::{Identity, InvitationToken};
+use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp, UserCertificate};
 use unibus_sim::sim::random::hash_bytes;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use bytes::Bytes;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 
 use super::Action;
 use super::field::{Control, Field, PassedAs};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use unibus_client::{Credentials, ProfileChoice, Start, Unibus};
-use unibus_proto::files::{FileError, Identity, Profile, root_path, trust_path};
+use unibus_host::files::{FileError, Identity, Profile, root_path, trust_path};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, UserRole};

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use unibus_client::Ending;
 use unibus_client::{ConsumerUpdate, RoomSettings, Start};
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{QuotaChange, Right};

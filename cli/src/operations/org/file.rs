@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use unibus_client::RoomSettings;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use unibus_proto::v1::{self, ConsumerSettings, Right, RoomPolicy, RoomRetention, RoomRole, UserRole};
 use zeroize::Zeroizing;
 

@@ -1,7 +1,7 @@
 //! Finds the fields of a valid organisation file that have no effect.
 
 use toml::{Table, Value};
-use unibus_proto::files::Root;
+use unibus_host::files::Root;
 use unibus_proto::signed::sha256;
 
 use super::file::{Consumer, Org, entries, get};

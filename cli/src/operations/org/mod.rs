@@ -16,8 +16,8 @@ mod schedules;
 
 use std::io;
 
+use unibus_host::input::text;
 use unibus_proto::id::Handle;
-use unibus_proto::input::text;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::count;

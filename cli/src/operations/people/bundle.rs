@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use unibus_client::e2e::Trust;
 use unibus_client::{Client, ErrorCode, Keeper, TokioPlatform, Unibus, is_keeper};
-use unibus_proto::files::{CredentialBundle, FileError, Identity};
+use unibus_host::files::{CredentialBundle, FileError, Identity};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use unibus_client::Client;
 use unibus_client::e2e::InvitationTerms;
+use unibus_host::files::InvitationToken;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::{Invitation, RoomInvitation, StoredInvitation};
 use zeroize::Zeroizing;

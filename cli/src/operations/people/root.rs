@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use unibus_client::{Client, Error, Unibus};
-use unibus_proto::files::Root;
+use unibus_host::files::Root;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use unibus_client::{Client, ErrorCode, keeper_identity};
-use unibus_proto::files::{CredentialBundle, Identity};
+use unibus_host::files::{CredentialBundle, Identity};
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use unibus_client::e2e::{Sealer, Trust};
 use unibus_client::{Client, ErrorCode, Unibus};
-use unibus_proto::files::{PUBLIC_MODE, rewrite, trust_path};
+use unibus_host::files::{PUBLIC_MODE, rewrite, trust_path};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 

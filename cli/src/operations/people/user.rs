@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use unibus_client::Ending;
-use unibus_proto::files::PublicCard;
+use unibus_host::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};

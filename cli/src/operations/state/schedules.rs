@@ -7,7 +7,7 @@ use serde_json::Value;
 use unibus_client::internal::RepeatKey;
 use unibus_client::state::{Entry, RoomState, StateError, StateKind, When, Write, Written};
 use unibus_client::{Client, Error, ErrorCode, Handover, MessageId};
-use unibus_proto::input::text::shell_word;
+use unibus_host::input::text::shell_word;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::timetable::Times;
 

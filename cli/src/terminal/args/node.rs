@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Subcommand, value_parser};
-use unibus_proto::input::address;
+use unibus_host::input::address;
 
 /// Subcommands of `unibusctl node`.
 #[derive(Debug, Subcommand)]

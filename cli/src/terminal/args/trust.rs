@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use unibus_proto::files::Root;
+use unibus_host::files::Root;
 use unibus_proto::id::Handle;
 use unibus_proto::subject::{Subject, SubjectFilter};
 

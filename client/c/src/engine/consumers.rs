@@ -5,7 +5,8 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use unibus_client::proto::id::RoomId;
-use unibus_client::proto::v1::{ConsumerSettings, Rate};
+use unibus_client::proto::input;
+use unibus_client::proto::v1::ConsumerSettings;
 use unibus_client::{ConsumerSetup, DeadLetter, Error, ErrorCode, Unibus, Worker};
 
 use super::handlers::{build_frame_with_content, content_limit};
@@ -123,7 +124,7 @@ impl ConsumerSpec {
             deliveries_max: self.deliveries_max.unwrap_or_default(),
             unacked_max: self.unacked_max.unwrap_or_default(),
         };
-        let rate = self.rate.as_deref().map(str::parse::<Rate>).transpose();
+        let rate = self.rate.as_deref().map(input::rate::parse).transpose();
         let rate = rate.map_err(|why| invalid_error(format!("consumer {name}: {why}")))?;
 
         let key = self.key.as_deref().unwrap_or_default();

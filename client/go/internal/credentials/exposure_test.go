@@ -8,7 +8,7 @@ import (
 )
 
 func TestSecretsAreJudgedAsInRust(t *testing.T) {
-	cases, err := os.ReadFile("../../../../proto/src/files/exposure.txt")
+	cases, err := os.ReadFile("../../../host/src/files/exposure.txt")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -2,9 +2,9 @@
 //! automatically.
 
 use serde::{Deserialize, Serialize};
+use unibus_host::warning::WarningCode;
 use unibus_proto::signed::SignatureError;
 use unibus_proto::v1::{BackedUpKey, DeviceEnd, KeyBackup, ReadBackupResponse, Signed};
-use unibus_proto::warning::WarningCode;
 
 use super::recovery_key::{BackupSlot, RecoveryKey};
 use crate::e2e::keyrings::giving::KeyringCursor;

@@ -10,7 +10,7 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use ed25519_dalek::SigningKey;
 use prost::Message;
 use ring::hkdf;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::{Place, SCHEDULE_KEYRING_MARK};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId};
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, DeviceName, Mail, OneTimeKey, PublishKeysRequest, PublishKeysResponse, Signed};

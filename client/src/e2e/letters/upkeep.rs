@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use unibus_host::warning::WarningCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
-use unibus_proto::warning::WarningCode;
 
 use super::olm::{KeySummary, OlmAccount};
 use super::sessions;

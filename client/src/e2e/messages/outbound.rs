@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::v1::{DeviceName, Header, Run, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
 use unibus_trust::Roster;

@@ -3,8 +3,8 @@
 //! [`Verifier`]: crate::trust::verifier::Verifier
 
 use futures::future::BoxFuture;
+use unibus_host::files::{InvitationToken, PublicCard, Root};
 use unibus_proto::ended::EndedKeys;
-use unibus_proto::files::{InvitationToken, PublicCard, Root};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy};

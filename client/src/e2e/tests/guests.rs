@@ -1,7 +1,7 @@
 //! Tests of messages from users who are not members of the room.
 
 use bytes::Bytes;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::v1::{RoomPolicy, RosterOp};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity, opening, somebody};

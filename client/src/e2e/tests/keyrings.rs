@@ -1,7 +1,7 @@
 //! Keyrings, wraps and tickets, without nodes.
 
 use bytes::Bytes;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{

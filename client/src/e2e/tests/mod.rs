@@ -47,7 +47,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;

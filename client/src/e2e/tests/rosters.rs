@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use serde_json::{Value, json};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::v1::{ReadRosterResponse, RoomRole, RosterOp};
 
 use super::{CLUSTER, Events, ROOM, Scene, about, identity};

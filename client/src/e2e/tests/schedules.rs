@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::v1::{RoomRole, SealedBody};
 
 use super::{CLUSTER, Events, NOW, ROOM, identity, opening};

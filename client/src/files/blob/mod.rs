@@ -18,10 +18,10 @@ use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use futures::future::try_join;
 use prost::Message as _;
 use ring::digest;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::limits::FILE_PART_BYTES;
 use unibus_proto::v1::{Blob, Header, PartRun, RoomPolicy};
-use unibus_proto::warning::WarningCode;
 
 use crate::message::ack::Receipt;
 use crate::message::forwarding::BLOB_TYPE_HEADER;

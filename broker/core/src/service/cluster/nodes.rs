@@ -4,10 +4,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use unibus_host::input::address;
 use unibus_machine::{is_superseded, spare_holder};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::input::address;
 use unibus_proto::log::{NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{

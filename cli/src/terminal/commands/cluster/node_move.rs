@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use unibus_client::{ADDRESS_REFRESH_INTERVAL, Client, Credentials, TokioPlatform};
-use unibus_proto::input::address;
+use unibus_host::input::address;
 use unibus_proto::v1::NodeInfo;
 
 use crate::base::exit::{Failure, Result};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde::Deserialize;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use unibus_proto::v1::Spare;
 
 use crate::base::exit::{Failure, Result};

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::ErrorCode;
-use unibus_proto::files::{Root, root_path};
+use unibus_host::files::{Root, root_path};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd};
 

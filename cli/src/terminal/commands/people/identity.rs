@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::json;
-use unibus_proto::files::{FileError, Identity, predecessors_key};
+use unibus_host::files::{FileError, Identity, predecessors_key};
 use unibus_proto::v1::DeviceKind;
 
 use crate::base::exit::{Failure, Result};
@@ -108,7 +108,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use clap::Parser;
-    use unibus_proto::files::PublicCard;
+    use unibus_host::files::PublicCard;
 
     use super::*;
     use crate::terminal::args::{Cli, Command};

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use unibus_client::e2e::Joined;
 use unibus_client::{Client, ClientConfig, Credentials, Error, Situation, TokioPlatform, Unibus};
+use unibus_host::files::{FileError, Identity, InvitationToken, Profile, Root, trust_path, warn_if_exposed};
 use unibus_proto::code::{ErrorCode, Outcome};
-use unibus_proto::files::{FileError, Identity, InvitationToken, Profile, Root, trust_path, warn_if_exposed};
 use unibus_proto::v1::DeviceKind;
 
 use super::root;

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde_json::{Value, json};
 use unibus_client::e2e::KeyStore;
 use unibus_client::{Client, Ending, Error, ErrorCode, Handover, Unibus};
-use unibus_proto::files::{Identity, PublicCard};
+use unibus_host::files::{Identity, PublicCard};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, matches};

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 use unibus_client::e2e::Trust;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use unibus_proto::signed::sha256;
 
 use super::root;

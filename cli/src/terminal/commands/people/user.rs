@@ -4,8 +4,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::Client;
+use unibus_host::files::PublicCard;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
@@ -314,7 +314,7 @@ fn user_json(user: &User) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use unibus_proto::files::Identity;
+    use unibus_host::files::Identity;
     use unibus_proto::v1::DeviceKind;
 
     use super::*;

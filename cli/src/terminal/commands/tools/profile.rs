@@ -6,9 +6,9 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 use unibus_client::{Credentials, ProfileNodes};
-use unibus_proto::files::{Profile, Root, whose};
+use unibus_host::files::{Profile, Root, whose};
+use unibus_host::input::{address, text};
 use unibus_proto::id::Handle;
-use unibus_proto::input::{address, text};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;
@@ -186,7 +186,7 @@ mod tests {
             ProfileAddArgs { name: "bob".into(), identity: identity.clone(), ca, node: vec!["127.0.0.1:1".into()] };
         let failure = add_profile(&store, &args, out).unwrap_err();
         assert!(failure.remedy.is_some_and(|remedy| remedy.contains("identity new")));
-        let bob = unibus_proto::files::Identity::generate(
+        let bob = unibus_host::files::Identity::generate(
             "bob".parse().unwrap(),
             unibus_proto::v1::DeviceKind::Person,
             1,

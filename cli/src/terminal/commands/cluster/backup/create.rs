@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 use unibus_client::{Client, Error};
-use unibus_proto::backup::{BackupDir, BackupError, BackupLock, files_of};
+use unibus_host::backup::{BackupDir, BackupError, BackupLock, files_of};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::BackupRecord;
 

@@ -20,9 +20,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
-use unibus_proto::backup::stream::Streamed;
-use unibus_proto::backup::{BackupDir, BackupError, cluster_of, files_of};
-use unibus_proto::input::text::shell_word;
+use unibus_host::backup::stream::Streamed;
+use unibus_host::backup::{BackupDir, BackupError, cluster_of, files_of};
+use unibus_host::input::text::shell_word;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{Output, bytes, count};

@@ -11,8 +11,8 @@ use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
 use futures::{StreamExt, stream};
-use unibus_proto::backup::stream::BackupWriter;
-use unibus_proto::backup::{BackupDir, BackupError, BackupLock, NewFile, cluster_of, files_of};
+use unibus_host::backup::stream::BackupWriter;
+use unibus_host::backup::{BackupDir, BackupError, BackupLock, NewFile, cluster_of, files_of};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::BackupRecord;
 

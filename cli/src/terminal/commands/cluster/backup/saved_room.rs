@@ -9,13 +9,13 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use unibus_host::backup::{BackupDir, BackupError, cluster_of};
+use unibus_host::files::Identity;
 use unibus_machine::key::{Key, ordinal, range_of_room};
 use unibus_machine::{Machine, MemoryRows, Rows};
-use unibus_proto::backup::{BackupDir, BackupError, cluster_of};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
-use unibus_proto::files::Identity;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
 use unibus_proto::row::{DirectoryRow, MemberRow, RoomIdsRow, RoomRow, SpanRow, SubjectRow};

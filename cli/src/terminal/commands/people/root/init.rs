@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use unibus_client::{Client, Ending, ErrorCode, Unibus};
-use unibus_proto::files::{CredentialBundle, Identity, Root};
+use unibus_host::files::{CredentialBundle, Identity, Root};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceKind, RoomRole, User, UserStatus};

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 use unibus_client::{Certified, Client, Unibus};
-use unibus_proto::files::Root;
+use unibus_host::files::Root;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use serde_json::json;
-use unibus_proto::files::CredentialBundle;
+use unibus_host::files::CredentialBundle;
 
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;

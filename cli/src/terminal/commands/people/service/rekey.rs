@@ -2,7 +2,7 @@
 //! the second secret that admins hold in order to rotate the service's credentials.
 
 use unibus_client::{ErrorCode, RoomCreation, Unibus, keeper_identity};
-use unibus_proto::files::{CredentialBundle, Identity};
+use unibus_host::files::{CredentialBundle, Identity};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, DeviceKind, RoomRole, UserRole, UserStatus};

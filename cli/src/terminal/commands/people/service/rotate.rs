@@ -6,7 +6,7 @@ use serde_json::json;
 use unibus_client::e2e::Trust;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Unibus, is_keeper};
-use unibus_proto::files::{CredentialBundle, Identity, trust_path};
+use unibus_host::files::{CredentialBundle, Identity, trust_path};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, User, UserStatus};

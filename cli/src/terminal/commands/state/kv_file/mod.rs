@@ -12,8 +12,8 @@ use std::path::Path;
 use futures::future::join_all;
 use serde_json::json;
 use unibus_client::state::{Entry, RoomState, StateKind};
+use unibus_host::input::text;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::input::text;
 use unibus_proto::subject::Subject;
 
 use super::open;

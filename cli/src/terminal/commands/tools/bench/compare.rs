@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
-use unibus_proto::input::text;
+use unibus_host::input::text;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::input::read_file;

@@ -11,7 +11,7 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-use unibus_proto::input::text;
+use unibus_host::input::text;
 use zeroize::Zeroizing;
 
 use super::load::LoadPlan;

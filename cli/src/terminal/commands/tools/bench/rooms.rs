@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::task::JoinSet;
 use unibus_client::{Client, RoomSettings};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, UserRole};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use rustix::time::{ClockId, clock_gettime};
 use unibus_client::{Client, Message, RoomPublisher, RoomSettings};
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::limits::DEVICES_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{

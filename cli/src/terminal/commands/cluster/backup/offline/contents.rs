@@ -5,11 +5,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message as _;
+use unibus_host::backup::{BackupDir, cluster_of};
+use unibus_host::files::Identity;
 use unibus_machine::key::ordinal;
 use unibus_machine::{Machine, MemoryRows, takes_guests};
-use unibus_proto::backup::{BackupDir, cluster_of};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
 use unibus_proto::row::RoomRow;
 use unibus_proto::signed::stand_in_device;

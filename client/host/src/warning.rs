@@ -191,7 +191,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::code::ErrorCode;
+    use unibus_proto::code::ErrorCode;
 
     #[test]
     fn a_refusal_can_use_the_code_of_its_warning() {

@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut};
 use prost::Message;
 
-use crate::file_hash::{FileHasher, FileSum};
-use crate::id::ClusterId;
 use crate::input::text::shell_word;
-use crate::v1::{BackupFile, BackupRecord};
 pub use new_file::NewFile;
+use unibus_proto::file_hash::{FileHasher, FileSum};
+use unibus_proto::id::ClusterId;
+use unibus_proto::v1::{BackupFile, BackupRecord};
 
 const MAGIC: &[u8; 8] = b"UNIBBACK";
 const VERSION: u32 = 1;

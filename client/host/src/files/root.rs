@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use super::{FileError, Identity, PUBLIC_MODE, read_text_file, rewrite, sibling_path};
-use crate::signed::sha256;
+use unibus_proto::signed::sha256;
 
 /// The fingerprint (SHA-256) of the root's user key, to which all certificates lead. It is not secret, but a client
 /// must never accept it from a node.

@@ -1,8 +1,8 @@
 use std::os::unix::fs::PermissionsExt;
 
 use super::*;
-use crate::id::ClusterId;
-use crate::v1::{DeviceBundle, DeviceKind};
+use unibus_proto::id::ClusterId;
+use unibus_proto::v1::{DeviceBundle, DeviceKind};
 
 fn identity() -> Identity {
     let mut next = 0;

@@ -1,6 +1,5 @@
 //! Tests of identities, cards and profiles as people save them: each form gives the same result, or an error
 //! with its cause.
-#![cfg(feature = "files")]
 
 mod forms;
 
@@ -8,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use unibus_proto::files::{Identity, Profile, PublicCard};
+use unibus_host::files::{Identity, Profile, PublicCard};
 use unibus_proto::v1::DeviceKind;
 use zeroize::Zeroizing;
 

@@ -18,9 +18,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
 
-use crate::id::Handle;
 use crate::input::text;
-use crate::signed::sha256;
 pub use credentials::{CredentialBundle, holds_secret};
 pub use exposure::{Exposure, check_secret, is_own_group, on_exposure, warn_if_exposed};
 pub use identity::Identity;
@@ -28,6 +26,8 @@ pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;
 pub use rewrite::{PRIVATE_MODE, PUBLIC_MODE, inherit_access, rewrite};
 pub use root::{Root, root_path};
+use unibus_proto::id::Handle;
+use unibus_proto::signed::sha256;
 
 const CARD_FORMAT: &str = "unibus.public.v1";
 const PROFILE_FORMAT: &str = "unibus.profile.v1";

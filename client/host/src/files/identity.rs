@@ -13,10 +13,10 @@ use zeroize::{Zeroize, Zeroizing};
 use super::{
     FileError, PublicCard, Root, parse_json_file, read_text_file, replace_private_file, sealed, to_json, write_new_file,
 };
-use crate::ended::EndedKeys;
-use crate::id::{ClusterId, DeviceId, Handle};
-use crate::signed::sha256;
-use crate::v1::{ActorProof, DeviceBundle, DeviceKind, DeviceList, DeviceName, Signed};
+use unibus_proto::ended::EndedKeys;
+use unibus_proto::id::{ClusterId, DeviceId, Handle};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{ActorProof, DeviceBundle, DeviceKind, DeviceList, DeviceName, Signed};
 
 const FORMAT: &str = "unibus.identity.v1";
 

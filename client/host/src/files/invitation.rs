@@ -8,7 +8,7 @@ use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use crate::id::{ClusterId, Handle};
+use unibus_proto::id::{ClusterId, Handle};
 
 /// An invitation token. It is a secret: until the invitation is used, its holder can become the invited user.
 pub struct InvitationToken {

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{FileError, Identity, Root, identity, write_new_file};
-use crate::ended::EndedKeys;
-use crate::signed::sha256;
+use unibus_proto::ended::EndedKeys;
+use unibus_proto::signed::sha256;
 
 /// The prefix that credential bundles of all format versions share.
 const ANY_VERSION_PREFIX: &str = "unibus.credentials.";

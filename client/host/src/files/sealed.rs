@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::{FileError, parse_json_file, to_json};
-use crate::id::Handle;
+use unibus_proto::id::Handle;
 
 const FORMAT: &str = "unibus.sealed.v1";
 /// The Argon2id parameters for new files: 64 MiB, three passes, four lanes. RFC 9106 recommends them as the second

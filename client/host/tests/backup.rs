@@ -5,8 +5,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::process::{Command, Stdio};
 
-use unibus_proto::backup::stream::{BackupWriter, Streamed};
-use unibus_proto::backup::{BackupDir, BackupError, files_of, sum_of};
+use unibus_host::backup::stream::{BackupWriter, Streamed};
+use unibus_host::backup::{BackupDir, BackupError, files_of, sum_of};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::v1::{BackupFile, BackupGroup, BackupRecord, BackupSource};
 

@@ -11,8 +11,8 @@ use super::{
     BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_SUFFIX, backup_start_ms, decode_record,
     encode_record, files_of, io_error, is_foreign_file,
 };
-use crate::file_hash::{FileHasher, FileSum};
-use crate::v1::BackupRecord;
+use unibus_proto::file_hash::{FileHasher, FileSum};
+use unibus_proto::v1::BackupRecord;
 
 /// Size of a tar block, in bytes.
 const BLOCK_BYTES: u64 = 512;

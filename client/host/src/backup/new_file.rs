@@ -7,7 +7,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::{self, JoinHandle};
 
 use super::{BackupError, create_private_file, io_error};
-use crate::file_hash::{FileHasher, FileSum};
+use unibus_proto::file_hash::{FileHasher, FileSum};
 
 /// Number of bytes that are written between two requests to sync the file. A single sync at the end would stall the
 /// nodes on the same disk, whose messages would wait until the whole file is flushed.
