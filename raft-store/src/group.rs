@@ -12,6 +12,7 @@ use openraft::errors::{
 };
 use openraft::{RaftState, ReadPolicy, ServerState};
 use tokio::sync::{Semaphore, mpsc};
+use unibus_machine::Machine;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::{log, peer};
 
@@ -20,7 +21,7 @@ use crate::env::{Env, WatchReceiver, timeout};
 use crate::error::StoreError;
 use crate::mutants;
 use crate::network::{Followers, GroupPeers};
-use crate::replica::{AppliedEntry, GroupMachine, LogSynced, Replica};
+use crate::replica::{AppliedEntry, LogSynced, Replica};
 use crate::segment::SegmentEntry;
 use crate::snapshot::SnapshotData;
 use crate::space::Space;
@@ -269,7 +270,7 @@ impl<E: Env> Group<E> {
     }
 
     /// Calls `read` with this node's state machine. Keep `read` short, since it blocks `apply`.
-    pub fn view<T>(&self, read: impl FnOnce(&GroupMachine) -> T) -> T {
+    pub fn view<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
         self.0.replica.view(read)
     }
 

@@ -60,6 +60,6 @@ mod watched;
 
 pub use group::{Committed, Group, GroupStatus, NotApplied, ProposeError, Role};
 pub use identity::Identity;
-pub use replica::{AppliedEntry, GroupMachine};
+pub use replica::AppliedEntry;
 pub use segment::TimelineError;
 pub use store::{RaftTiming, Store, StoreConfig};

@@ -43,9 +43,6 @@ const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// Maximum factor by which the interval between snapshots is stretched for a group with a large state.
 const SNAPSHOT_INTERVAL_FACTOR_MAX: u64 = 4;
 
-/// A group's replicated state machine, whose rows are stored in memory and on disk by `Tables`.
-pub type GroupMachine = Machine<Tables>;
-
 /// A function that waits until this node's log is durable up to the given index.
 pub type LogSynced = Arc<dyn Fn(u64) -> BoxFuture<'static, io::Result<()>> + Send + Sync>;
 
@@ -282,7 +279,7 @@ impl<E: Env> Replica<E> {
 
     /// Returns the total size of the rows in bytes, as of the last time that the state hash was computed.
     pub(crate) fn row_bytes(&self) -> u64 {
-        self.view(|machine| machine.rows().summed_bytes())
+        self.view(|machine| machine.rows_as::<Tables>().summed_bytes())
     }
 
     /// Returns the total size in bytes of the segment files that the shard no longer needs, but that cannot be deleted
@@ -335,7 +332,7 @@ impl<E: Env> Replica<E> {
     }
 
     /// Calls `read` with the state machine. Keep `read` short, since it blocks `apply`.
-    pub fn view<T>(&self, read: impl FnOnce(&GroupMachine) -> T) -> T {
+    pub fn view<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
         read(&self.read().machine)
     }
 
@@ -358,13 +355,13 @@ impl<E: Env> Replica<E> {
     /// Returns the last applied log index, and the hash of all the state machine's rows at that index.
     pub fn hash_now(&self) -> (u64, StateHash) {
         let mut state = self.write();
-        (state.last_applied.map_or(0, |id| id.index), state.machine.rows_mut().state_hash())
+        (state.last_applied.map_or(0, |id| id.index), state.machine.rows_as_mut::<Tables>().state_hash())
     }
 
     /// Corrupts the state without a log entry, as faulty memory would. For tests.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn spoil(&self) {
-        unibus_machine::Rows::put(self.write().machine.rows_mut(), vec![u8::MAX], b"spoilt".as_slice().into());
+        self.write().machine.rows_mut().put(vec![u8::MAX], b"spoilt".as_slice().into());
     }
 
     /// Returns the hash of all the state machine's rows at the log index `index`, if a hash was recorded there and is

@@ -16,6 +16,7 @@ use unibus_raft_store::replica::{Replica, ReplicaConfig};
 use unibus_raft_store::segment::FileOwner;
 use unibus_raft_store::space::{SpaceLevel, SpaceMarks};
 use unibus_raft_store::state::StateMachine;
+use unibus_raft_store::tables::Tables;
 use unibus_raft_store::testing::crash::CrashEnv;
 use unibus_raft_store::types::{self, Entry, Member, log_id};
 use unibus_raft_store::wal::{Form, GroupLog, LogEntry, Wal, WalConfig};
@@ -137,7 +138,7 @@ async fn apply_waits_when_the_overlay_is_full() {
     let replica = replica(&env, &dir.path().join("group"), sizes).await;
     let mut follower = StateMachine::new(replica.clone(), log.clone());
     let mut builder = follower.get_snapshot_builder().await;
-    let open_bytes = || replica.view(|machine| machine.rows().open_bytes());
+    let open_bytes = || replica.view(|machine| machine.rows_as::<Tables>().open_bytes());
     let ada = Person::new("ada");
 
     hold.set(true);

@@ -1,5 +1,7 @@
 //! Defines [`Machine`], and dispatches each command to the module that handles it.
 
+use std::any::Any;
+
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::limits::SEGMENT_BYTES;
 use unibus_proto::log::Proposal;
@@ -43,19 +45,18 @@ use crate::state;
 use crate::step::{CommandReply, Step};
 
 /// The replicated state machine of one Raft group. It applies committed log entries to the group's rows.
-#[derive(Clone, Debug)]
-pub struct Machine<R> {
+pub struct Machine {
     pub(crate) group: GroupId,
     pub(crate) cluster: ClusterId,
-    pub(crate) rows: R,
+    pub(crate) rows: Box<dyn Rows>,
     pub(crate) segment_bytes_max: u64,
     pub(crate) limits: Limits,
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Creates the state machine of one Raft group on top of `rows`, the key-value store that holds all its state.
-    pub fn new(group: GroupId, cluster: ClusterId, rows: R) -> Self {
-        Self { group, cluster, rows, segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
+    pub fn new(group: GroupId, cluster: ClusterId, rows: impl Rows) -> Self {
+        Self { group, cluster, rows: Box::new(rows), segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
     }
 
     /// Sets the size in bytes at which a segment is completed and a new one is started. All replicas of a cluster must
@@ -67,6 +68,11 @@ impl<R: Rows> Machine<R> {
     /// Overrides the internal limits, as simulations do. All replicas of a cluster must use the same limits.
     pub fn with_limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
+    }
+
+    /// Returns a machine with the same group and settings on top of other `rows`, such as a copy of its own.
+    pub fn over(&self, rows: impl Rows) -> Self {
+        Self { rows: Box::new(rows), ..*self }
     }
 
     /// Applies the next entry of the group's log, and returns the reply and the events. A rejected command changes
@@ -100,29 +106,31 @@ impl<R: Rows> Machine<R> {
     /// Returns the earliest log time at which the periodic `Tick` command has work to do, or `None` if nothing can
     /// expire.
     pub fn next_deadline(&self) -> Option<u64> {
-        expiry::next_deadline(&self.rows)
+        expiry::next_deadline(self.rows())
     }
 
     /// Returns the rows that hold the machine's state.
-    pub fn rows(&self) -> &R {
-        &self.rows
+    pub fn rows(&self) -> &dyn Rows {
+        &*self.rows
     }
 
     /// Returns the rows mutably. Only the store that persists the rows may use this.
-    pub fn rows_mut(&mut self) -> &mut R {
-        &mut self.rows
+    pub fn rows_mut(&mut self) -> &mut dyn Rows {
+        &mut *self.rows
     }
 
-    /// Consumes the machine, and returns its rows.
-    pub fn into_rows(self) -> R {
-        self.rows
+    /// Returns the rows as the type that the machine was created with. Panics if `T` is another type.
+    pub fn rows_as<T: Rows>(&self) -> &T {
+        (self.rows() as &dyn Any).downcast_ref().expect("the type of the machine's rows")
+    }
+
+    /// Returns the rows mutably, as [`Self::rows_as`] does. Only the store that persists the rows may use this.
+    pub fn rows_as_mut<T: Rows>(&mut self) -> &mut T {
+        (self.rows_mut() as &mut dyn Any).downcast_mut().expect("the type of the machine's rows")
     }
 }
 
-pub(crate) fn dispatch_command<R: Rows>(
-    step: &mut Step<'_, R>,
-    command: Option<Command>,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn dispatch_command(step: &mut Step<'_>, command: Option<Command>) -> Result<CommandReply, Reject> {
     let command = command.ok_or_else(|| invalid("proposal without a command, or of a kind unknown to this version"))?;
     check_command_fits_group(step.group_id, &command)?;
     match command {

@@ -8,13 +8,9 @@ use unibus_proto::v1::Reject;
 
 use crate::apply::dispatch_command;
 use crate::fields::{invalid, require_at_most};
-use crate::rows::Rows;
 use crate::step::{CommandReply, Step};
 
-pub(crate) fn apply_command_batch<R: Rows>(
-    step: &mut Step<'_, R>,
-    batch: CommandBatch,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_command_batch(step: &mut Step<'_>, batch: CommandBatch) -> Result<CommandReply, Reject> {
     require_at_most(batch.commands.len(), COMMANDS_PER_ENTRY_MAX, "commands of an entry")?;
     let mut replies = Vec::with_capacity(batch.commands.len());
     for proposal in batch.commands {

@@ -18,7 +18,7 @@ use crate::step::{CommandReply, Step, done};
 const DEADLINE_KINDS: [u8; 4] =
     [ordinal::REQUEST_EXPIRY, ordinal::PRODUCER_EXPIRY, ordinal::TICKET_DUE, ordinal::KEYRING_DUE];
 
-pub(crate) fn apply_tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_tick(step: &mut Step<'_>, tick: Tick) -> Result<CommandReply, Reject> {
     step.record_tick_time(tick.in_doubt);
     let mut budget = retention::DeletionBudget::default();
     for kind in DEADLINE_KINDS {
@@ -52,7 +52,7 @@ pub(crate) fn apply_tick<R: Rows>(step: &mut Step<'_, R>, tick: Tick) -> Result<
     Ok(done())
 }
 
-pub(crate) fn next_deadline<R: Rows>(rows: &R) -> Option<u64> {
+pub(crate) fn next_deadline(rows: &dyn Rows) -> Option<u64> {
     if filter::is_sweeping(rows) {
         return Some(0);
     }

@@ -15,7 +15,7 @@ use unibus_trust::mutants;
 use crate::fields::{invalid, reject, require};
 use crate::key::Key;
 use crate::meta::audit::{self, AuditedCommand};
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step};
 
 const ANSWER_LIFETIME_MS: u64 = millis(REQUEST_LIFETIME);
@@ -29,10 +29,10 @@ const fn millis(duration: Duration) -> u64 {
 ///
 /// The answer is stored in a row, including the text of a rejection. These texts must therefore stay as released, or
 /// replicas that run different versions would diverge.
-pub(crate) fn run_audited_once<R: Rows, D: AuditedCommand>(
-    step: &mut Step<'_, R>,
+pub(crate) fn run_audited_once<D: AuditedCommand>(
+    step: &mut Step<'_>,
     audited: &D,
-    decide: impl FnOnce(&mut Step<'_, R>) -> Result<CommandReply, Reject>,
+    decide: impl FnOnce(&mut Step<'_>) -> Result<CommandReply, Reject>,
 ) -> Result<CommandReply, Reject> {
     let command = audited.without_origin().encode_to_vec();
     run_once_per_request(step, audited.audit_line().request_id, D::NAME, &command, |step| {
@@ -44,12 +44,12 @@ pub(crate) fn run_audited_once<R: Rows, D: AuditedCommand>(
 
 /// Runs `decide` at most once per `request_id`, and stores its answer for retries. `name` distinguishes commands of
 /// different types that have the same bytes.
-pub(crate) fn run_once_per_request<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn run_once_per_request(
+    step: &mut Step<'_>,
     request_id: &[u8],
     name: &str,
     command: &[u8],
-    decide: impl FnOnce(&mut Step<'_, R>) -> CommandReply,
+    decide: impl FnOnce(&mut Step<'_>) -> CommandReply,
 ) -> Result<CommandReply, Reject> {
     let id = RequestId::from_bytes(request_id).map_err(invalid)?;
     let hash = sha256(&[name.as_bytes(), &[0], command].concat());
@@ -76,6 +76,6 @@ pub(crate) fn answer_expiry_ms(at_ms: u64) -> u64 {
 }
 
 /// Deletes the answer that was remembered for retries of the request `id`.
-pub(crate) fn forget_answer<R: Rows>(step: &mut Step<'_, R>, id: RequestId) {
+pub(crate) fn forget_answer(step: &mut Step<'_>, id: RequestId) {
     rows::delete(step.rows, &Key::Request(id));
 }

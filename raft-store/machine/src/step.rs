@@ -18,8 +18,8 @@ use crate::rows::{self, Rows};
 pub(crate) type CommandReply = log::reply::Reply;
 
 /// The context for applying one log entry: the rows, a working copy of the group's row, and the events so far.
-pub(crate) struct Step<'a, R> {
-    pub(crate) rows: &'a mut R,
+pub(crate) struct Step<'a> {
+    pub(crate) rows: &'a mut dyn Rows,
     pub(crate) group_id: GroupId,
     pub(crate) cluster: ClusterId,
     pub(crate) segment_bytes_max: u64,
@@ -35,13 +35,13 @@ pub(crate) struct Step<'a, R> {
     agreed_ms: u64,
 }
 
-impl<'a, R: Rows> Step<'a, R> {
+impl<'a> Step<'a> {
     /// Starts to apply a log entry. Log time advances to `at_ms`, but never decreases.
-    pub(crate) fn begin(machine: &'a mut Machine<R>, at_ms: u64) -> Self {
+    pub(crate) fn begin(machine: &'a mut Machine, at_ms: u64) -> Self {
         let before = machine.group_row();
         let group = GroupRow { at_ms: at_ms.max(before.at_ms), ..before.clone() };
         Self {
-            rows: &mut machine.rows,
+            rows: &mut *machine.rows,
             group_id: machine.group,
             cluster: machine.cluster,
             segment_bytes_max: machine.segment_bytes_max,

@@ -32,8 +32,8 @@ const BACKUP_PAGE_KEYS_MAX: usize = 1_000;
 const EARLY_SEGMENT_CUT_SIZE_DIVISOR: u64 = 16;
 
 /// Reads and decodes the first `limit` rows of a key range, and returns them with their keys.
-fn scan_decoded_rows<R: Rows, M: Message + Default>(
-    rows: &R,
+fn scan_decoded_rows<M: Message + Default>(
+    rows: &dyn Rows,
     range: (Vec<u8>, Vec<u8>),
     limit: usize,
 ) -> Vec<(Bytes, M)> {
@@ -50,7 +50,7 @@ fn parse_stored_handle(name: &str) -> Handle {
     name.parse().expect("keys hold valid handles")
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the id of this machine's Raft group.
     pub fn group(&self) -> GroupId {
         self.group
@@ -69,7 +69,7 @@ impl<R: Rows> Machine<R> {
 
     /// Returns the Raft group's own state: log time, counters, and the open segment.
     pub fn group_row(&self) -> GroupRow {
-        rows::get(&self.rows, &Key::Group).unwrap_or_default()
+        rows::get(self.rows(), &Key::Group).unwrap_or_default()
     }
 
     /// Returns the history id: a number that changes with each restore or recovery of the group. It is 0 before the
@@ -83,7 +83,7 @@ impl<R: Rows> Machine<R> {
     /// Returns the cluster's row, or `None` until the cluster is initialised. Call it only on the cluster's metadata
     /// group.
     pub fn cluster(&self) -> Option<ClusterRow> {
-        rows::get(&self.rows, &Key::Cluster)
+        rows::get(self.rows(), &Key::Cluster)
     }
 
     /// The nodes that are not removed, ascending by id. Call it only on the cluster's metadata group.
@@ -95,13 +95,13 @@ impl<R: Rows> Machine<R> {
     /// All nodes with their wanted states, including removed ones, ascending by id. Call it only on the cluster's
     /// metadata group.
     pub fn node_rows(&self) -> Vec<NodeRow> {
-        node::read_all_nodes(&self.rows)
+        node::read_all_nodes(self.rows())
     }
 
     /// Returns the Megolm session id and message index of the newest message that a device has encrypted for a room.
     /// Returns `None` if the device has sent none for a day. Call it only on a shard.
     pub fn last_sealed(&self, room: RoomId, device: DeviceId) -> Option<(Bytes, u32)> {
-        let producers = scan_decoded_rows::<_, ProducerRow>(&self.rows, key::range_of_producers(room), usize::MAX);
+        let producers = scan_decoded_rows::<ProducerRow>(self.rows(), key::range_of_producers(room), usize::MAX);
         let of_device = producers.into_iter().map(|(_, row)| row).filter(|row| row.device_id == device.0[..]);
         let newest =
             of_device.filter(|row| !row.sealed_session.is_empty()).max_by_key(|row| (row.used_ms, row.sealed_index))?;
@@ -114,7 +114,7 @@ impl<R: Rows> Machine<R> {
         let from = key::after(&Key::Letter(user.as_str(), device, after));
         let (_, to) = key::range_of_device(ordinal::LETTER, user.as_str(), device);
         let mut bytes = 0;
-        let letters = scan_decoded_rows::<_, v1::Mail>(&self.rows, (from, to), MAIL_PAGE_LETTERS_MAX)
+        let letters = scan_decoded_rows::<v1::Mail>(self.rows(), (from, to), MAIL_PAGE_LETTERS_MAX)
             .into_iter()
             .map(|(_, mail)| mail);
         letters
@@ -128,7 +128,7 @@ impl<R: Rows> Machine<R> {
 
     /// The backup of a user's room keys. Call it only on a shard.
     pub fn key_backup(&self, user: &Handle) -> Option<KeyBackupRow> {
-        rows::get(&self.rows, &Key::KeyBackup(user.as_str()))
+        rows::get(self.rows(), &Key::KeyBackup(user.as_str()))
     }
 
     /// Returns one page of the keys in a user's key backup, sorted by session id, starting after the session `after`.
@@ -136,7 +136,7 @@ impl<R: Rows> Machine<R> {
     pub fn backed_up_keys(&self, user: &Handle, version: u64, after: Option<[u8; 32]>) -> Vec<v1::BackedUpKey> {
         let (first, to) = key::range_of_backups(user.as_str(), version, version + 1);
         let from = after.map_or(first, |session| key::after(&Key::BackedUpKey(user.as_str(), version, session)));
-        scan_decoded_rows::<_, v1::BackedUpKey>(&self.rows, (from, to), BACKUP_PAGE_KEYS_MAX)
+        scan_decoded_rows::<v1::BackedUpKey>(self.rows(), (from, to), BACKUP_PAGE_KEYS_MAX)
             .into_iter()
             .map(|(_, key)| key)
             .collect()
@@ -150,13 +150,13 @@ impl<R: Rows> Machine<R> {
 
     /// Returns a node from the registry, unless it was removed. Call it only on the cluster's metadata group.
     pub fn node(&self, node: NodeId) -> Option<PlannedNode> {
-        let row: NodeRow = rows::get(&self.rows, &Key::Node(node))?;
+        let row: NodeRow = rows::get(self.rows(), &Key::Node(node))?;
         (row.state() != NodeState::Removed).then_some(row.node)?
     }
 
     /// Returns the user with this handle. Call it only on the cluster's metadata group.
     pub fn user(&self, user: &Handle) -> Option<v1::User> {
-        rows::get::<UserRow>(&self.rows, &Key::User(user.as_str()))?.user
+        rows::get::<UserRow>(self.rows(), &Key::User(user.as_str()))?.user
     }
 
     /// Lists up to `limit` users in ascending order of handle, starting after the handle `after`. Call it only on the
@@ -166,7 +166,7 @@ impl<R: Rows> Machine<R> {
         if let Some(after) = after {
             from = key::after(&Key::User(after.as_str()));
         }
-        scan_decoded_rows::<_, UserRow>(&self.rows, (from, to), limit)
+        scan_decoded_rows::<UserRow>(self.rows(), (from, to), limit)
             .into_iter()
             .filter_map(|(_, row)| row.user)
             .collect()
@@ -175,13 +175,13 @@ impl<R: Rows> Machine<R> {
     /// Returns the grants, status and role of a user or cluster role, without room memberships. The cluster's metadata
     /// group returns the original, and a shard returns its copy.
     pub fn access(&self, principal: &Principal) -> AccessRow {
-        access::read_access_row(&self.rows, self.group.is_meta(), &principal.to_string())
+        access::read_access_row(self.rows(), self.group.is_meta(), &principal.to_string())
     }
 
     /// Returns a user's status, cluster role and grants: everything that access decisions need, except room
     /// memberships.
     pub fn standing(&self, user: &Handle) -> Standing {
-        Standing::of(&self.rows, self.group.is_meta(), user.as_str())
+        Standing::of(self.rows(), self.group.is_meta(), user.as_str())
     }
 
     /// Lists up to `limit` users and cluster roles whose access was ever changed, in ascending order, starting after
@@ -191,7 +191,7 @@ impl<R: Rows> Machine<R> {
         if let Some(after) = after {
             from = key::after(&Key::Access(&after.to_string()));
         }
-        let page = scan_decoded_rows::<_, AccessRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<AccessRow>(self.rows(), (from, to), limit);
         let of = |(key, row): (Bytes, AccessRow)| match Key::parse(&key)? {
             Key::Access(name) => Some((name.parse().ok()?, row)),
             _ => None,
@@ -203,7 +203,7 @@ impl<R: Rows> Machine<R> {
     /// metadata group.
     pub fn audit(&self, from: u64, limit: usize) -> Vec<v1::AuditEntry> {
         let (_, to) = key::range_of_kind(ordinal::AUDIT);
-        let found = scan_decoded_rows::<_, AuditRow>(&self.rows, (Key::Audit(from).encode(), to), limit);
+        let found = scan_decoded_rows::<AuditRow>(self.rows(), (Key::Audit(from).encode(), to), limit);
         found.into_iter().filter_map(|(_, row)| row.entry).collect()
     }
 
@@ -232,7 +232,7 @@ impl<R: Rows> Machine<R> {
 
     fn any_room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {
         let row = self.room(room)?;
-        let access = access::rights_in_room(&self.rows, room, &row, user.as_str());
+        let access = access::rights_in_room(self.rows(), room, &row, user.as_str());
         Some((row, access))
     }
 
@@ -249,13 +249,13 @@ impl<R: Rows> Machine<R> {
 
     /// Returns the id of the room with this subject. Call it only on the cluster's metadata group.
     pub fn room_of(&self, subject: &Subject) -> Option<RoomId> {
-        let row: SubjectRow = rows::get(&self.rows, &Key::Subject(subject.as_str()))?;
+        let row: SubjectRow = rows::get(self.rows(), &Key::Subject(subject.as_str()))?;
         RoomId::from_bytes(&row.room_id).ok()
     }
 
     /// Returns a room's entry in the room directory. Call it only on the cluster's metadata group.
     pub fn directory(&self, room: RoomId) -> Option<DirectoryRow> {
-        rows::get(&self.rows, &Key::Directory(room))
+        rows::get(self.rows(), &Key::Directory(room))
     }
 
     /// Lists up to `limit` subjects with their room ids in ascending order, starting after the subject `after`. Call it
@@ -265,7 +265,7 @@ impl<R: Rows> Machine<R> {
         if let Some(after) = after {
             from = key::after(&Key::Subject(after.as_str()));
         }
-        let page = scan_decoded_rows::<_, SubjectRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<SubjectRow>(self.rows(), (from, to), limit);
         page.iter()
             .filter_map(|(key, row)| match Key::parse(key)? {
                 Key::Subject(subject) => Some((subject.parse().ok()?, RoomId::from_bytes(&row.room_id).ok()?)),
@@ -290,12 +290,12 @@ impl<R: Rows> Machine<R> {
 
     /// Returns a room's row. The room may have been removed. Call it only on a shard.
     pub fn room(&self, room: RoomId) -> Option<RoomRow> {
-        rows::get(&self.rows, &Key::Room(room))
+        rows::get(self.rows(), &Key::Room(room))
     }
 
     /// Returns a user's membership in a room, if the user is a member. Call it only on a shard.
     pub fn member(&self, room: RoomId, user: &Handle) -> Option<MemberRow> {
-        rows::get(&self.rows, &Key::Member(room, user.as_str()))
+        rows::get(self.rows(), &Key::Member(room, user.as_str()))
     }
 
     /// Lists up to `limit` members of a room in ascending order of handle, starting after the handle `after`. Call it
@@ -305,7 +305,7 @@ impl<R: Rows> Machine<R> {
         if let Some(after) = after {
             from = key::after(&Key::Member(room, after.as_str()));
         }
-        let page = scan_decoded_rows::<_, MemberRow>(&self.rows, (from, to), limit);
+        let page = scan_decoded_rows::<MemberRow>(self.rows(), (from, to), limit);
         page.into_iter()
             .filter_map(|(key, row)| match Key::parse(&key)? {
                 Key::Member(_, user) => Some((parse_stored_handle(user), row)),
@@ -319,7 +319,7 @@ impl<R: Rows> Machine<R> {
     pub fn roster(&self, room: RoomId, from_height: u64, limit: usize) -> Vec<v1::RosterEntry> {
         let (_, to) = key::range_of(&[&[ordinal::ROSTER], &room.0[..]].concat());
         let from = Key::Roster(room, from_height).encode();
-        scan_decoded_rows::<_, RosterRow>(&self.rows, (from, to), limit)
+        scan_decoded_rows::<RosterRow>(self.rows(), (from, to), limit)
             .into_iter()
             .filter_map(|(_, row)| row.entry)
             .collect()
@@ -330,7 +330,7 @@ impl<R: Rows> Machine<R> {
     pub fn epoch_bumps(&self, room: RoomId, from_epoch: u64, limit: usize) -> Vec<v1::EpochBump> {
         let (_, to) = key::range_of(&[&[ordinal::EPOCH_BUMP], &room.0[..]].concat());
         let from = Key::EpochBump(room, from_epoch).encode();
-        scan_decoded_rows::<_, v1::EpochBump>(&self.rows, (from, to), limit).into_iter().map(|(_, bump)| bump).collect()
+        scan_decoded_rows::<v1::EpochBump>(self.rows(), (from, to), limit).into_iter().map(|(_, bump)| bump).collect()
     }
 
     /// Scans up to `limit` rooms by id, starting after `after`, and returns the encrypted ones of which `user` is a
@@ -351,7 +351,7 @@ impl<R: Rows> Machine<R> {
             _ => None,
         };
         let last = found.last().filter(|_| found.len() == limit).and_then(|(key, _)| id(key));
-        let is_member = |room: &RoomId| rows::exists(&self.rows, &Key::Member(*room, user.as_str()));
+        let is_member = |room: &RoomId| rows::exists(self.rows(), &Key::Member(*room, user.as_str()));
         let of = |(key, row): (Bytes, Bytes)| {
             let room = id(&key).filter(is_member)?;
             let row = rows::decode::<RoomRow>(&key, row);
@@ -363,7 +363,7 @@ impl<R: Rows> Machine<R> {
     /// Returns the serial number of a pending revocation of a user or of one of their devices. A revocation is pending
     /// until all the user's rooms have switched to new encryption keys. Call it on the user's shard.
     pub fn revocation(&self, user: &Handle) -> Option<u64> {
-        Some(rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str()))?.number)
+        Some(rows::get::<RevocationRow>(self.rows(), &Key::Revocation(user.as_str()))?.number)
     }
 
     /// Lists up to `limit` users of this shard who have a pending [revocation](Self::revocation), in ascending order.
@@ -378,23 +378,23 @@ impl<R: Rows> Machine<R> {
 
     /// Returns a user's registered key and newest device list. Call it on the user's shard.
     pub fn devices(&self, user: &Handle) -> Option<DeviceListRow> {
-        rows::get(&self.rows, &Key::DeviceList(user.as_str()))
+        rows::get(self.rows(), &Key::DeviceList(user.as_str()))
     }
 
     /// Returns the signed bundle (the public keys) of an active device. Call it on the user's shard.
     pub fn device(&self, user: &Handle, device: DeviceId) -> Option<v1::Signed> {
-        rows::get::<DeviceRow>(&self.rows, &Key::Device(user.as_str(), device))?.bundle
+        rows::get::<DeviceRow>(self.rows(), &Key::Device(user.as_str(), device))?.bundle
     }
 
     /// Returns the signed bundles of all active devices of a user, sorted by device id. Call it on the user's shard.
     pub fn device_bundles(&self, user: &Handle) -> Vec<v1::Signed> {
-        let devices = scan_decoded_rows::<_, DeviceRow>(&self.rows, key::range_of_devices(user.as_str()), usize::MAX);
+        let devices = scan_decoded_rows::<DeviceRow>(self.rows(), key::range_of_devices(user.as_str()), usize::MAX);
         devices.into_iter().filter_map(|(_, row)| row.bundle).collect()
     }
 
     /// Returns the row of a segment, if the segment is sealed and has not been dropped. Call it only on a shard.
     pub fn sealed_segment(&self, segment: u64) -> Option<SegmentRow> {
-        rows::get(&self.rows, &Key::Segment(segment)).filter(retention::is_sealed)
+        rows::get(self.rows(), &Key::Segment(segment)).filter(retention::is_sealed)
     }
 
     /// Returns the number of the open segment if it should be completed early, because it is large enough and all its

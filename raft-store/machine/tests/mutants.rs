@@ -3,8 +3,9 @@
 
 mod common;
 
-use common::{Log, Person, publish};
 use unibus_trust::mutants;
+
+use common::{Log, Person, publish, rows_of};
 
 #[test]
 fn hash_order_makes_replicas_differ() {
@@ -12,7 +13,7 @@ fn hash_order_makes_replicas_differ() {
         let (alice, subjects) = (Person::new("alice"), ["a", "b", "c", "d", "e"]);
         log.apply(alice.create("room"));
         log.apply(publish(subjects.iter().map(|producer| alice.group("room", producer, 1, &["x"])).collect()));
-        log.machine.rows().clone()
+        rows_of(&log.machine).clone()
     };
     let straight = rows(&mut Log::shard());
     assert!((0..20).all(|_| rows(&mut Log::shard()) == straight));

@@ -77,7 +77,7 @@ impl<E: Env> Replica<E> {
         saved.inspect_err(|error| self.report_if_tree_damaged(error))?;
         drop(overlay);
         *self.pending_checkpoint() = None;
-        let left = self.write().machine.rows_mut().written();
+        let left = self.write().machine.rows_as_mut::<Tables>().written();
         drop(left);
         self.last_checkpoint_index.update(|index| *index = current.marker().index().unwrap_or(0));
         Ok(current)
@@ -106,8 +106,8 @@ impl<E: Env> Replica<E> {
             if meta == current.marker().meta {
                 return Ok(None);
             }
-            let sum = state.machine.rows_mut().sum();
-            let overlay = state.machine.rows_mut().seal();
+            let sum = state.machine.rows_as_mut::<Tables>().sum();
+            let overlay = state.machine.rows_as_mut::<Tables>().seal();
             let marker = Marker { meta, sum, segments: self.segments.manifest() };
             *sealed = Some(PendingCheckpoint { marker, overlay });
         }
@@ -117,8 +117,8 @@ impl<E: Env> Replica<E> {
     /// Adds `log_bytes` to the log applied since the last checkpoint, and requests a checkpoint if one is due.
     pub(super) fn count_toward_checkpoint(&self, state: &State, log_bytes: u64) {
         let bytes = self.log_bytes_since_checkpoint.fetch_add(log_bytes, Ordering::Relaxed) + log_bytes;
-        let is_due =
-            bytes >= self.config.checkpoint_log_bytes || state.machine.rows().open_bytes() >= self.config.overlay_bytes;
+        let is_due = bytes >= self.config.checkpoint_log_bytes
+            || state.machine.rows_as::<Tables>().open_bytes() >= self.config.overlay_bytes;
         if is_due && !self.is_checkpoint_requested.swap(true, Ordering::Relaxed) {
             self.checkpoint_request_count.update(|asked| *asked += 1);
         }
@@ -126,7 +126,7 @@ impl<E: Env> Replica<E> {
 
     /// Waits for a checkpoint while the changed rows in memory are at their size limit.
     pub(crate) async fn wait_while_overlay_full(&self) {
-        let is_full = || self.view(|machine| machine.rows().open_bytes()) >= 2 * self.config.overlay_bytes;
+        let is_full = || self.view(|machine| machine.rows_as::<Tables>().open_bytes()) >= 2 * self.config.overlay_bytes;
         // No checkpoint comes while a rewrite is stuck, and a later entry may replace it with one that can be fetched.
         while is_full() && !self.is_rewrite_stuck.load(Ordering::Relaxed) {
             let mut last_checkpoint_index = self.last_checkpoint_index.subscribe();

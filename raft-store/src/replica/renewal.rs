@@ -8,6 +8,7 @@ use crate::checkpoint::RenewalStep;
 use crate::env::{Env, Instant, WatchReceiver, now, sleep};
 use crate::error::StoreError;
 use crate::space::{Space, SpaceLevel};
+use crate::tables::Tables;
 use crate::watched::WatchReceiverOf;
 
 /// Maximum bytes of rows per step when an on-disk key-value map is copied into fresh files. A checkpoint may have to
@@ -92,7 +93,7 @@ impl<E: Env> Replica<E> {
                 .await
                 .inspect_err(|error| self.report_if_tree_damaged(error))?
             {
-                self.write().machine.rows_mut().switch_tree(self.checkpoints.rows(&current));
+                self.write().machine.rows_as_mut::<Tables>().switch_tree(self.checkpoints.rows(&current));
                 tracing::debug!(group = %self.owner.group, bytes = current.marker().sum.bytes, "the tables are renewed");
                 return self.checkpoints.remove_unused_trees(&mut current).await;
             }

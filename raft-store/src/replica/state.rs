@@ -7,7 +7,7 @@ use unibus_machine::{Event, Limits, Machine};
 use unibus_proto::id::GroupId;
 use unibus_proto::log;
 
-use super::{GroupMachine, HASH_INTERVAL};
+use super::HASH_INTERVAL;
 use crate::segment::FileOwner;
 use crate::tables::{StateHash, Tables};
 use crate::types::{LogId, ProposalReply, SnapshotMeta, StoredMembership};
@@ -17,7 +17,7 @@ const HASHES_KEPT: usize = 32;
 
 /// The part of a replica that `apply` changes atomically, under one lock.
 pub(super) struct State {
-    pub(super) machine: GroupMachine,
+    pub(super) machine: Machine,
     pub(super) last_applied: Option<LogId>,
     pub(super) membership: StoredMembership,
     pub(super) hash: (u64, StateHash),
@@ -56,7 +56,7 @@ impl State {
         if !is_interval && !is_tick {
             return;
         }
-        let hash = (index, self.machine.rows_mut().state_hash());
+        let hash = (index, self.machine.rows_as_mut::<Tables>().state_hash());
         if is_interval {
             self.hash = hash;
         }

@@ -1,10 +1,10 @@
 use std::time::Duration;
 
-use unibus_machine::Rows;
 use unibus_proto::id::{ClusterId, NodeId};
 
 use super::*;
 use crate::env::{WatchReceiver, spawn, timeout};
+use crate::tables::Tables;
 use crate::testing::{FREE_BYTES_FILE, TestEnv};
 use crate::types::log_id;
 
@@ -60,7 +60,7 @@ async fn a_snapshot_of_many_rows_is_due_after_as_much_log_and_of_very_many_after
         if row_bytes > 0 {
             let mut state = replica.write();
             state.machine.rows_mut().put(vec![1], vec![0; row_bytes as usize - 1].into());
-            assert_eq!(state.machine.rows_mut().sum().bytes, row_bytes);
+            assert_eq!(state.machine.rows_as_mut::<Tables>().sum().bytes, row_bytes);
         }
         let asked = || *replica.snapshot_due.subscribe().borrow_watched();
         apply_blanks(&replica, 1..=due - 1);

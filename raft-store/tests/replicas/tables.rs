@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tracing_subscriber::fmt::MakeWriter;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now};
+use unibus_raft_store::tables::Tables;
 
 use crate::common::{Person, publish, room_id};
 use crate::replicas::lab::{self, Lab, LabEnv, SHARD};
@@ -195,7 +196,7 @@ async fn an_overlay_that_grows_makes_a_checkpoint_due() {
         let name = format!("p{number}");
         lab.propose(SHARD, publish(vec![ada.group(ROOM, &name, 1, &["x"])])).await;
         for node in lab.nodes.values() {
-            let bytes = node.group(SHARD).view(|machine| machine.rows().open_bytes());
+            let bytes = node.group(SHARD).view(|machine| machine.rows_as::<Tables>().open_bytes());
             assert!(bytes < 2 * 4_000 + 4_000, "an overlay of {bytes} bytes");
         }
     }

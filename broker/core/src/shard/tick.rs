@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::{Machine, Rows};
+use unibus_machine::Machine;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{Proposal, SegmentSealed, Tick, WipeBegin, proposal::Command};
@@ -142,7 +142,7 @@ impl<E: Env> Shards<E> {
 }
 
 /// Returns the numbers of the completed segment files whose hash is not recorded in the log yet, in ascending order.
-fn unsealed_segments<R: Rows>(machine: &Machine<R>) -> Vec<u64> {
+fn unsealed_segments(machine: &Machine) -> Vec<u64> {
     let Some(&(oldest, _)) = machine.complete_segments(0, 1).first() else { return Vec::new() };
     let mut first = machine.group_row().segment;
     while first > oldest && machine.sealed_segment(first - 1).is_none() {

@@ -12,10 +12,10 @@ use crate::key::{Key, ordinal};
 use crate::room::spans;
 use crate::rows::{self, Rows};
 
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> Result {
     let mut rooms = BTreeMap::<RoomId, BTreeMap<u64, SkipPageRow>>::new();
     let mut due = 0;
-    check_each_row::<_, SkipPageRow>(rows, &[ordinal::SKIP_PAGE], |key, row| {
+    check_each_row::<SkipPageRow>(rows, &[ordinal::SKIP_PAGE], |key, row| {
         let Key::SkipPage(id, page) = key else { return Ok(()) };
         if row.due_ms != 0 {
             due += 1;
@@ -33,7 +33,7 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
     Ok(())
 }
 
-fn check_expiring_page<R: Rows>(rows: &R, id: RoomId, page: u64, due_ms: u64) -> Result {
+fn check_expiring_page(rows: &dyn Rows, id: RoomId, page: u64, due_ms: u64) -> Result {
     let runs = rows::get::<ExpiringRow>(rows, &Key::Expiring(due_ms, id, page)).unwrap_or_default().runs;
     let first_ms = runs.iter().map(|run| run.expires_ms).min();
     ensure(first_ms == Some(due_ms), || format!("due at {due_ms}, but its first message expires at {first_ms:?}"))?;
@@ -42,7 +42,7 @@ fn check_expiring_page<R: Rows>(rows: &R, id: RoomId, page: u64, due_ms: u64) ->
     ensure(is_inside, || "it has expiring messages of another page".into())
 }
 
-fn check_skip_mark_sums<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, SkipPageRow>) -> Result {
+fn check_skip_mark_sums(rows: &dyn Rows, id: RoomId, pages: &BTreeMap<u64, SkipPageRow>) -> Result {
     let room: RoomRow = rows::get(rows, &Key::Room(id)).ok_or("the room is not there")?;
     let mut marks = BTreeSet::new();
     for (page, row) in pages {
@@ -68,7 +68,7 @@ fn check_skip_mark_sums<R: Rows>(rows: &R, id: RoomId, pages: &BTreeMap<u64, Ski
         let sum = skips::read_page_with_gaps(rows, (id, &room), page).sum;
         ensure(found == sum, || format!("page {page} sums up {found} marks as {sum}"))?;
     }
-    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &id.0[..]].concat(), |_, row| {
+    check_each_row::<RosterRow>(rows, &[&[ordinal::ROSTER], &id.0[..]].concat(), |_, row| {
         let is_marked = row.entry.is_some_and(|entry| marks.contains(&entry.sequence));
         ensure(!is_marked, || "a roster event is marked, and so is left out twice".into())
     })

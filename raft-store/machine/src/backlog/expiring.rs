@@ -42,7 +42,7 @@ pub(super) fn push_run(runs: &mut Vec<ExpiringRun>, run: ExpiringRun) {
 }
 
 /// Stores the expiry times of newly stored messages, so that a later tick can remove them from the room's backlogs.
-pub(super) fn store_expiring_runs<R: Rows>(rows: &mut R, id: RoomId, runs: &[ExpiringRun]) {
+pub(super) fn store_expiring_runs(rows: &mut dyn Rows, id: RoomId, runs: &[ExpiringRun]) {
     let mut parts = Vec::new();
     for run in runs {
         for (page, part) in skips::split_by_page(run.first_sequence..end_sequence(run)) {
@@ -61,7 +61,7 @@ pub(super) fn store_expiring_runs<R: Rows>(rows: &mut R, id: RoomId, runs: &[Exp
 
 /// Stores `runs` as the list of messages with a time to live in one page (a fixed range of a room's sequences). The
 /// list is keyed by its earliest expiry time, so its row moves if that time changes.
-fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
+fn replace_runs(rows: &mut dyn Rows, id: RoomId, page: u64, runs: Vec<ExpiringRun>) {
     let mut row = skips::read_page(rows, id, page);
     let due_ms = runs.iter().map(|run| run.expires_ms).min().unwrap_or(0);
     if due_ms != row.due_ms {
@@ -78,7 +78,7 @@ fn replace_runs<R: Rows>(rows: &mut R, id: RoomId, page: u64, runs: Vec<Expiring
 
 /// Marks the messages whose time to live has passed, so that consumers skip them. Returns their sequence ranges by
 /// room.
-pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
+pub(crate) fn skip_expired_messages(step: &mut Step<'_>) -> BTreeMap<RoomId, Vec<Range<u64>>> {
     let mut expired = BTreeMap::<_, Vec<_>>::new();
     let now_ms = step.ttl_clock_ms();
     let (from, _) = range_of_kind(ordinal::EXPIRING);
@@ -98,7 +98,7 @@ pub(crate) fn skip_expired_messages<R: Rows>(step: &mut Step<'_, R>) -> BTreeMap
     expired
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the log time at which the next message expires, or `None` if no message has a time to live.
     pub fn next_message_expiry_ms(&self) -> Option<u64> {
         let (from, to) = range_of_kind(ordinal::EXPIRING);

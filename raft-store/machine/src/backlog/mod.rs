@@ -42,11 +42,7 @@ pub fn is_search(headers: &[Header]) -> bool {
 /// Marks entries as skipped, so that no backlog of their room counts them. The call is idempotent, does not change the
 /// room's row, and ignores sequences that the room does not have. `sequences` must be either a single entry of any
 /// kind, or a range without roster events.
-pub(crate) fn exclude_from_backlogs<R: Rows>(
-    step: &mut Step<'_, R>,
-    (id, room): (RoomId, &RoomRow),
-    sequences: Range<u64>,
-) {
+pub(crate) fn exclude_from_backlogs(step: &mut Step<'_>, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
     let events_from = |sequence| count_roster_events_from(step.rows, (id, room), sequence);
     if step.has_work_queues_level() && events_from(sequences.start) == events_from(sequences.end) {
         mark_skipped(step.rows, (id, room), sequences);
@@ -76,7 +72,7 @@ impl PendingSkips {
 
     /// Stores which of the collected messages consumers must skip, and when the others expire. Call it before retention
     /// raises the room's floor (its lowest stored sequence).
-    pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>, (id, room): (RoomId, &RoomRow)) {
+    pub(crate) fn flush(self, step: &mut Step<'_>, (id, room): (RoomId, &RoomRow)) {
         if !step.has_work_queues_level() {
             return;
         }
@@ -88,7 +84,7 @@ impl PendingSkips {
 }
 
 /// Counts the jobs that a room still stores at or after the sequence `from`.
-pub(crate) fn count_jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+pub(crate) fn count_jobs_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let from = from.max(room.floor);
     if from >= room.next_sequence {
         return 0;
@@ -98,13 +94,13 @@ pub(crate) fn count_jobs_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow),
 }
 
 /// Counts the jobs (the entries that consumers deliver) that a room still stores within `range`.
-pub(crate) fn count_jobs_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+pub(crate) fn count_jobs_in(rows: &dyn Rows, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     count_jobs_from(rows, room, range.start).saturating_sub(count_jobs_from(rows, room, range.end))
 }
 
 /// Counts the entries in `range` that are not changes of the room's members or settings. Entries that the room has
 /// already deleted count too.
-pub(crate) fn count_messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+pub(crate) fn count_messages_in(rows: &dyn Rows, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     if range.is_empty() {
         return 0;
     }
@@ -113,8 +109,8 @@ pub(crate) fn count_messages_in<R: Rows>(rows: &R, room: (RoomId, &RoomRow), ran
 }
 
 /// Lists the sequences of the room's first `limit` roster events within `range`.
-pub(crate) fn roster_sequences_in<R: Rows>(
-    rows: &R,
+pub(crate) fn roster_sequences_in(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     range: Range<u64>,
     limit: usize,
@@ -125,7 +121,7 @@ pub(crate) fn roster_sequences_in<R: Rows>(
 }
 
 /// Counts the room's roster events at or after the sequence `from`.
-fn count_roster_events_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+fn count_roster_events_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let is_earlier = |height| {
         let entry = rows::get::<RosterRow>(rows, &Key::Roster(id, height)).and_then(|row| row.entry);
         entry.is_none_or(|entry| entry.sequence < from)
@@ -147,14 +143,14 @@ pub(crate) fn partition_point(mut range: Range<u64>, is_before: impl Fn(u64) -> 
     range.start
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the sequence of the first job at or after `from`, or `None` if the room has none. Call it only on a
     /// shard.
     pub fn next_job(&self, id: RoomId, from: u64) -> Option<u64> {
         let room = self.room(id)?;
         let from = from.max(room.floor);
-        let all = count_jobs_from(&self.rows, (id, &room), from);
-        let is_before = |sequence: u64| count_jobs_from(&self.rows, (id, &room), sequence + 1) == all;
+        let all = count_jobs_from(self.rows(), (id, &room), from);
+        let is_before = |sequence: u64| count_jobs_from(self.rows(), (id, &room), sequence + 1) == all;
         (all > 0).then(|| if is_before(from) { partition_point(from..room.next_sequence, is_before) } else { from })
     }
 }

@@ -43,12 +43,12 @@ pub(crate) fn split_by_page(sequences: Range<u64>) -> impl Iterator<Item = (u64,
 }
 
 /// Reads one page of the bitmap that marks a room's skipped entries. Returns an empty page if none is stored.
-pub(super) fn read_page<R: Rows>(rows: &R, id: RoomId, page: u64) -> SkipPageRow {
+pub(super) fn read_page(rows: &dyn Rows, id: RoomId, page: u64) -> SkipPageRow {
     rows::get(rows, &Key::SkipPage(id, page)).unwrap_or_default()
 }
 
 /// Like [`read_page`], but includes the marks that a gap implies.
-pub(super) fn read_page_with_gaps<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), page: u64) -> SkipPageRow {
+pub(super) fn read_page_with_gaps(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), page: u64) -> SkipPageRow {
     let implied = || {
         let summed = summed_entries(page);
         let gap =
@@ -81,12 +81,12 @@ pub(super) fn is_marked_in_page(row: &SkipPageRow, sequence: u64) -> bool {
 }
 
 /// Returns whether consumers skip the room's entry at `sequence`, according to the bitmap of skipped entries.
-pub(crate) fn is_marked<R: Rows>(rows: &R, id: RoomId, sequence: u64) -> bool {
+pub(crate) fn is_marked(rows: &dyn Rows, id: RoomId, sequence: u64) -> bool {
     is_marked_in_page(&read_page(rows, id, page_of(sequence)), sequence)
 }
 
 /// Returns the entries within `sequences` that are marked as skipped, as ascending ranges.
-pub(crate) fn skipped_ranges_in<R: Rows>(rows: &R, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
+pub(crate) fn skipped_ranges_in(rows: &dyn Rows, id: RoomId, sequences: Range<u64>) -> Vec<Range<u64>> {
     let mut marked = Vec::new();
     for (page, part) in split_by_page(sequences) {
         let Some(row) = rows::get::<SkipPageRow>(rows, &Key::SkipPage(id, page)) else { continue };
@@ -105,7 +105,7 @@ pub(super) fn push_sequence(ranges: &mut Vec<Range<u64>>, sequence: u64) {
 }
 
 /// Marks entries as skipped. Ignores sequences that the room does not store, or that are already marked.
-pub(crate) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
+pub(crate) fn mark_skipped(rows: &mut dyn Rows, (id, room): (RoomId, &RoomRow), sequences: Range<u64>) {
     for (page, part) in split_by_page(sequences.start.max(room.floor)..sequences.end.min(room.next_sequence)) {
         let mut row = read_page_with_gaps(rows, (id, room), page);
         row.bits.resize((ENTRIES_PER_PAGE / WORD_BITS) as usize, 0);
@@ -133,7 +133,7 @@ pub(crate) fn mark_skipped<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow)
 
 /// Counts the entries at or after `from` that are marked as skipped. `from` must not be below the room's floor (its
 /// lowest stored sequence).
-pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+pub(super) fn count_skipped_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let first = read_page_with_gaps(rows, (id, room), page_of(from));
     let mut page = page_of(from) + 1;
     let mut count =
@@ -147,20 +147,20 @@ pub(super) fn count_skipped_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRo
 
 /// Deletes the pages of the bitmap of skipped entries that become unnecessary when the room deletes its entries below
 /// `floor`. Returns the number of deleted pages.
-pub(crate) fn delete_pages_below<R: Rows>(rows: &mut R, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
+pub(crate) fn delete_pages_below(rows: &mut dyn Rows, (id, room): (RoomId, &RoomRow), floor: u64) -> usize {
     let first = page_of(room.floor);
     let end = page_of(floor) + u64::from(floor == room.next_sequence);
     delete_pages(rows, id, first..end, |_| true)
 }
 
 /// Deletes the pages whose marks the deleted range `gap` implies.
-pub(crate) fn delete_pages_within<R: Rows>(rows: &mut R, id: RoomId, gap: Range<u64>) {
+pub(crate) fn delete_pages_within(rows: &mut dyn Rows, id: RoomId, gap: Range<u64>) {
     let pages = gap.start.div_ceil(ENTRIES_PER_PAGE).max(1)..page_of(gap.end);
     delete_pages(rows, id, pages, |page| summed_entries(page).end <= gap.end);
 }
 
 /// Deletes the selected pages among `pages`, with the expiry times of their messages. Returns their number.
-fn delete_pages<R: Rows>(rows: &mut R, id: RoomId, pages: Range<u64>, is_selected: impl Fn(u64) -> bool) -> usize {
+fn delete_pages(rows: &mut dyn Rows, id: RoomId, pages: Range<u64>, is_selected: impl Fn(u64) -> bool) -> usize {
     if pages.is_empty() {
         return 0;
     }

@@ -16,8 +16,8 @@ use crate::rows::{self, Rows};
 /// that do not fit into the main row.
 pub(super) const EXTRA_ROW_KINDS: [u8; 2] = [ordinal::SET_ASIDE, ordinal::OVERFLOW];
 
-pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
-    let rows = &machine.rows;
+pub(crate) fn check_invariants(machine: &Machine) -> Result<(), String> {
+    let rows = machine.rows();
     let mut set_aside = 0;
     let mut indexed = 0;
     for (id, row) in read_consumers_in_range(rows, range_of_kind(ordinal::CONSUMER), usize::MAX) {
@@ -26,7 +26,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), Stri
         let checked = check_consumer(rows, &id, &cursor);
         set_aside += checked.map_err(|why| format!("consumer {} of {}: {why}", id.name, id.user))?;
     }
-    check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
+    check_each_row::<RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
         if closing::is_closed(&room) {
             set_aside +=
@@ -47,7 +47,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), Stri
 
 /// Checks one consumer: its ranges of unacknowledged entries ascend without overlap, end before its position, and stay
 /// within the limits. Returns the number of rows that the consumer has besides its main row.
-fn check_consumer<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+fn check_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).ok_or("its room is not there")?;
     let Cursor { row, unacked, .. } = cursor;
     let mut at = 0;

@@ -14,7 +14,6 @@ use super::{dead, in_order, lease, rate};
 use crate::fields::invalid;
 use crate::level::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::limits::Limits;
-use crate::rows::Rows;
 use crate::step::Step;
 
 /// Maximum number of failure reasons in a consumer's row below feature level 9. It is small because every fetch
@@ -93,7 +92,7 @@ impl Cursor {
 
     /// Creates a working copy of a consumer's row, with the log time, feature level and limits of the current log
     /// entry.
-    pub(super) fn for_step<R: Rows>(row: ConsumerRow, step: &Step<'_, R>) -> Self {
+    pub(super) fn for_step(row: ConsumerRow, step: &Step<'_>) -> Self {
         Self::new(row, &step.group, step.limits)
     }
 

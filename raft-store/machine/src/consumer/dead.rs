@@ -42,13 +42,7 @@ impl DeadLetterShelf {
 
     /// Reads the first `limit` rows of this shelf (a consumer's list of dead letters, retries or reasons) whose
     /// sequences are in `range`.
-    pub(super) fn read<R: Rows>(
-        self,
-        rows: &R,
-        id: &ConsumerId,
-        range: Range<u64>,
-        limit: usize,
-    ) -> Vec<(u64, DeadRow)> {
+    pub(super) fn read(self, rows: &dyn Rows, id: &ConsumerId, range: Range<u64>, limit: usize) -> Vec<(u64, DeadRow)> {
         let found = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), limit);
         let decode = |(key, value): (bytes::Bytes, _)| match Key::parse(&key) {
             Some(Key::SetAside(.., sequence)) => (sequence, rows::decode(&key, value)),
@@ -59,9 +53,9 @@ impl DeadLetterShelf {
 
     /// Reads the first `limit` rows of this list whose sequences are in `range`. Unlike [`read`](Self::read), it scans
     /// only between the list's first and last sequence, which `summary` gives.
-    pub(super) fn find<R: Rows>(
+    pub(super) fn find(
         self,
-        rows: &R,
+        rows: &dyn Rows,
         (id, summary): (&ConsumerId, Option<ShelfRow>),
         range: Range<u64>,
         limit: usize,
@@ -73,9 +67,9 @@ impl DeadLetterShelf {
 
     /// Removes and returns the first `limit` rows of this list whose sequences are in `range`, and updates the list's
     /// summary.
-    fn take<R: Rows>(
+    fn take(
         self,
-        rows: &mut R,
+        rows: &mut dyn Rows,
         (id, summary): (&ConsumerId, &mut Option<ShelfRow>),
         range: Range<u64>,
         limit: usize,
@@ -94,9 +88,9 @@ impl DeadLetterShelf {
         taken
     }
 
-    fn put<R: Rows>(
+    fn put(
         self,
-        rows: &mut R,
+        rows: &mut dyn Rows,
         (id, summary): (&ConsumerId, &mut Option<ShelfRow>),
         sequence: u64,
         row: &DeadRow,
@@ -117,7 +111,7 @@ pub(super) fn shelf_row_count(summary: Option<ShelfRow>) -> u32 {
 
 /// Moves new dead letters and failure reasons out of the consumer's main row, into rows of their own (*shelves*). Then
 /// moves retried dead letters back into the main row, as far as it has space.
-pub(super) fn shelve_dead_letters<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+pub(super) fn shelve_dead_letters(rows: &mut dyn Rows, id: &ConsumerId, cursor: &mut Cursor) {
     for run in cursor.unacked.runs().iter().filter(|run| run.dead).copied().collect::<Vec<_>>() {
         cursor.unacked.take(run.first_sequence, end_sequence(&run));
         for sequence in run.first_sequence..end_sequence(&run) {
@@ -153,7 +147,7 @@ pub(super) fn shelve_dead_letters<R: Rows>(rows: &mut R, id: &ConsumerId, cursor
     }
 }
 
-pub(super) fn read_failure_reason<R: Rows>(rows: &R, id: &ConsumerId, failure: &FailureRow) -> String {
+pub(super) fn read_failure_reason(rows: &dyn Rows, id: &ConsumerId, failure: &FailureRow) -> String {
     if !failure.reason.is_empty() {
         return failure.reason.clone();
     }
@@ -162,8 +156,8 @@ pub(super) fn read_failure_reason<R: Rows>(rows: &R, id: &ConsumerId, failure: &
 
 /// Applies a worker's settlement to the dead letters in the settlement's range: an acknowledgement (`Ack`) deletes
 /// them, and a retry request (`Nak`) queues them for another delivery.
-pub(super) fn settle_dead_letters<R: Rows>(
-    rows: &mut R,
+pub(super) fn settle_dead_letters(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     row: &mut ConsumerRow,
     settlement: &Settlement,
@@ -186,8 +180,8 @@ pub(super) fn settle_dead_letters<R: Rows>(
 
 /// Adds a failure reason to an existing dead letter that has none. This happens when a worker reports after its lease
 /// has expired.
-pub(super) fn record_late_reason<R: Rows>(
-    rows: &mut R,
+pub(super) fn record_late_reason(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &Cursor,
     FailureReason { sequence, reason }: &FailureReason,
@@ -201,8 +195,8 @@ pub(super) fn record_late_reason<R: Rows>(
 
 /// Removes up to `limit` dead letters within `range`, and up to `limit` that are queued for a retry. Returns their
 /// sequences.
-pub(super) fn remove_dead_letters<R: Rows>(
-    rows: &mut R,
+pub(super) fn remove_dead_letters(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     row: &mut ConsumerRow,
     range: Range<u64>,
@@ -215,7 +209,7 @@ pub(super) fn remove_dead_letters<R: Rows>(
 
 /// Removes the dead letters whose messages the room has already deleted, and counts them as missed unless they had
 /// expired. Used only below feature level 13.
-pub(super) fn drop_below_floor<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
+pub(super) fn drop_below_floor(rows: &mut dyn Rows, id: &ConsumerId, row: &mut ConsumerRow, room: &RoomRow) {
     let gone = remove_dead_letters(rows, id, row, 0..room.floor, CLEANUP_ROWS_MAX);
     // The cursor counts those that it has yet to reach.
     let missed_below = room.floor.saturating_sub(room.expired).min(row.next_sequence);
@@ -224,7 +218,7 @@ pub(super) fn drop_below_floor<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut
 
 /// Advances a consumer past any dead letters at its position; after a reset, dead letters can lie ahead of it. Returns
 /// the sequence of the next dead letter, at which new deliveries must stop, or `u64::MAX` if there is none.
-pub(super) fn skip_dead_letters<R: Rows>(rows: &R, id: &ConsumerId, row: &mut ConsumerRow) -> u64 {
+pub(super) fn skip_dead_letters(rows: &dyn Rows, id: &ConsumerId, row: &mut ConsumerRow) -> u64 {
     let ahead = DeadLetterShelf::Dead.find(rows, (id, row.dead), row.next_sequence..u64::MAX, CLEANUP_ROWS_MAX);
     for (at, (sequence, _)) in ahead.into_iter().enumerate() {
         if sequence > row.next_sequence || at + 1 == CLEANUP_ROWS_MAX {
@@ -238,8 +232,8 @@ pub(super) fn skip_dead_letters<R: Rows>(rows: &R, id: &ConsumerId, row: &mut Co
 /// Updates a consumer's dead letters before the consumer moves to `next_sequence`. A reset (`clears`) keeps all dead
 /// letters, and drops all their queued retries. Any other move drops both from `next_sequence` on, so that those
 /// entries are delivered as new.
-pub(super) fn update_before_cursor_move<R: Rows>(
-    rows: &mut R,
+pub(super) fn update_before_cursor_move(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     row: &mut ConsumerRow,
     next_sequence: u64,
@@ -253,7 +247,7 @@ pub(super) fn update_before_cursor_move<R: Rows>(
 }
 
 /// Deletes the rows that store a consumer's dead letters, their queued retries, and its failure reasons.
-pub(super) fn delete_all_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, row: &mut ConsumerRow) {
+pub(super) fn delete_all_shelves(rows: &mut dyn Rows, id: &ConsumerId, row: &mut ConsumerRow) {
     remove_dead_letters(rows, id, row, ALL_SEQUENCES, usize::MAX);
     for failure in row.failures.iter().filter(|failure| failure.reason.is_empty()) {
         rows::delete(rows, &DeadLetterShelf::Reasons.key(id, failure.sequence));
@@ -262,8 +256,8 @@ pub(super) fn delete_all_shelves<R: Rows>(rows: &mut R, id: &ConsumerId, row: &m
 
 /// Lists the first `limit` dead letters of a consumer within `range`, whether they are in its main row or in rows of
 /// their own.
-pub(super) fn list_dead_letters<R: Rows>(
-    rows: &R,
+pub(super) fn list_dead_letters(
+    rows: &dyn Rows,
     id: &ConsumerId,
     row: &ConsumerRow,
     range: Range<u64>,
@@ -293,7 +287,7 @@ pub(super) fn list_dead_letters<R: Rows>(
 /// Checks a consumer's stored lists of dead letters and queued retries. Each list must match its summary in the
 /// consumer's main row, and contain no entry that is also pending there. Returns the number of rows of both lists and
 /// of stored failure reasons.
-pub(super) fn check_shelves<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+pub(super) fn check_shelves(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let mut all = 0;
     for (shelf, summary) in [(DeadLetterShelf::Dead, cursor.row.dead), (DeadLetterShelf::Revived, cursor.row.revived)] {
         let found = shelf.read(rows, id, ALL_SEQUENCES, usize::MAX);

@@ -32,8 +32,8 @@ const NON_JOB_RANGES_MAX: usize = 1_024;
 /// Removes the entries in `ranges` from a consumer, except those that are leased to a worker. For each range, about
 /// `limit` rows at most are removed from the overflow rows and from each list of dead letters. Returns the removed
 /// sequences that lie before the consumer's position.
-fn remove_unleased_entries<R: Rows>(
-    rows: &mut R,
+fn remove_unleased_entries(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &mut Cursor,
     ranges: &[Range<u64>],
@@ -57,12 +57,7 @@ fn remove_unleased_entries<R: Rows>(
 
 /// Removes from a consumer the entries that its room has already deleted, up to the limit for one command, and counts
 /// the jobs among them as missed. Returns the number of removed ranges.
-pub(super) fn remove_below_floor<R: Rows>(
-    step: &mut Step<'_, R>,
-    id: &ConsumerId,
-    cursor: &mut Cursor,
-    room: &RoomRow,
-) -> usize {
+pub(super) fn remove_below_floor(step: &mut Step<'_>, id: &ConsumerId, cursor: &mut Cursor, room: &RoomRow) -> usize {
     let below_floor = 0..room.floor;
     let mut removed = remove_unleased_entries(step.rows, id, cursor, &[below_floor], step.limits.tick_rows);
     if cursor.row.next_sequence < room.floor {
@@ -82,7 +77,7 @@ pub(super) fn remove_below_floor<R: Rows>(
 
 /// Counts the jobs that were in `range` before they were deleted. The range must lie below the room's lowest stored
 /// sequence.
-fn count_deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
+fn count_deleted_jobs_in(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     let messages = |start: u64, end: u64| backlog::count_messages_in(rows, (id, room), start..end);
     let end = range.end.min(room.floor.saturating_sub(room.expired));
     let no_jobs = room.unsettled.iter().flat_map(|deleted| &deleted.no_jobs);
@@ -91,7 +86,7 @@ fn count_deleted_jobs_in<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), rang
 }
 
 /// Removes the entries whose lease has just ended, if they were erased or expired while the worker held them.
-pub(super) fn remove_deleted_after_lease<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+pub(super) fn remove_deleted_after_lease(rows: &mut dyn Rows, id: &ConsumerId, cursor: &mut Cursor) {
     let returned = cursor
         .unacked
         .runs_not_in(&cursor.unacked_at_last_order_check)
@@ -105,12 +100,7 @@ pub(super) fn remove_deleted_after_lease<R: Rows>(rows: &mut R, id: &ConsumerId,
 /// Records that a room is about to delete its entries below `floor`, so that the next tick updates its consumers. Also
 /// records which of these entries are not jobs, so call it before their bits in the bitmap of skipped entries are
 /// deleted.
-pub(crate) fn record_floor_rise<R: Rows>(
-    step: &Step<'_, R>,
-    (id, room): (RoomId, &mut RoomRow),
-    floor: u64,
-    is_expired: bool,
-) {
+pub(crate) fn record_floor_rise(step: &Step<'_>, (id, room): (RoomId, &mut RoomRow), floor: u64, is_expired: bool) {
     if !step.has_jobs_level()
         || closing::is_closed(room)
         || room.unsettled.is_none() && read_room_consumers(step.rows, id, 1).is_empty()
@@ -130,8 +120,8 @@ pub(crate) fn record_floor_rise<R: Rows>(
 }
 
 /// Removes the entries that retention or a purge has deleted from all consumers of a room, as far as `budget` allows.
-pub(crate) fn apply_floor_to_consumers<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn apply_floor_to_consumers(
+    step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
@@ -155,7 +145,7 @@ pub(crate) fn apply_floor_to_consumers<R: Rows>(
 }
 
 /// Removes erased or expired entries from all consumers of their room.
-pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id: RoomId, ranges: &[Range<u64>]) {
+pub(crate) fn remove_from_all_consumers(step: &mut Step<'_>, room_id: RoomId, ranges: &[Range<u64>]) {
     let room: RoomRow = rows::get(step.rows, &Key::Room(room_id)).expect("an entry has its room");
     if closing::is_closed(&room) {
         return;
@@ -184,8 +174,8 @@ pub(crate) fn remove_from_all_consumers<R: Rows>(step: &mut Step<'_, R>, room_id
 
 /// Removes the `jobs` that were deleted above the floor from all consumers of their room, and counts them as missed for
 /// those that have not finished them.
-pub(crate) fn remove_missed_jobs<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn remove_missed_jobs(
+    step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
     jobs: &[Range<u64>],
     is_purge: bool,

@@ -24,8 +24,8 @@ fn due_index_key(id: &ConsumerId, due_ms: u64) -> Key<'_> {
 
 /// Records when a consumer next has a job to deliver, in the index by which workers find rooms with due jobs. A
 /// consumer that is already due keeps its place in that order, unless a fetch has just served it (`has_had_its_turn`).
-pub(super) fn update_due_index<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn update_due_index(
+    step: &mut Step<'_>,
     id: &ConsumerId,
     row: &mut ConsumerRow,
     room: &mut RoomRow,
@@ -52,7 +52,7 @@ pub(super) fn update_due_index<R: Rows>(
 }
 
 /// Removes a consumer from the index of rooms that have work due.
-pub(super) fn remove_from_due_index<R: Rows>(rows: &mut R, id: &ConsumerId, row: &ConsumerRow) {
+pub(super) fn remove_from_due_index(rows: &mut dyn Rows, id: &ConsumerId, row: &ConsumerRow) {
     if row.due_ms != 0 {
         rows::delete(rows, &due_index_key(id, row.due_ms));
     }
@@ -60,7 +60,7 @@ pub(super) fn remove_from_due_index<R: Rows>(rows: &mut R, id: &ConsumerId, row:
 
 /// Marks a room's idle consumers as due after the room has received messages, so that the workers of subject filters
 /// find them.
-pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+pub(crate) fn wake_idle_consumers(step: &mut Step<'_>, id: RoomId, room: &mut RoomRow) {
     if !std::mem::take(&mut room.wakes_consumers) || mutants::is(mutants::WORK_NOT_INDEXED) {
         return;
     }
@@ -73,7 +73,7 @@ pub(crate) fn wake_idle_consumers<R: Rows>(step: &mut Step<'_, R>, id: RoomId, r
     }
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists up to `limit` rooms in which a consumer over a subject filter has jobs due by the log time `until_ms`.
     /// Only rooms for which `wanted` returns true are listed. Each room comes with its due time, earliest first. Call
     /// it only on a shard.
@@ -110,12 +110,7 @@ impl<R: Rows> Machine<R> {
 
 /// Checks that a consumer with due jobs is in the index by which workers find such consumers, or that the room's next
 /// message will add it.
-pub(super) fn check_due_index<R: Rows>(
-    rows: &R,
-    id: &ConsumerId,
-    cursor: &Cursor,
-    room: &RoomRow,
-) -> Result<(), String> {
+pub(super) fn check_due_index(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> Result<(), String> {
     let ConsumerRow { is_indexed, due_ms, .. } = cursor.row;
     if due_ms != 0 && !rows::exists(rows, &due_index_key(id, due_ms)) {
         return Err("its row of the index is missing".into());

@@ -64,7 +64,7 @@ impl FilterId {
 
 /// Reads the consumers that are defined over subject filters. `names` selects them: `[]` for all, `[user]` for one
 /// user's, and `[user, name]` for that user's consumers with this name.
-fn read_filter_consumers<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
+fn read_filter_consumers(rows: &dyn Rows, names: &[&str]) -> Vec<(FilterId, FilterRow)> {
     let mut prefix = vec![ordinal::FILTER];
     names.iter().for_each(|name| prefix.extend(name.bytes().chain([0])));
     let (from, to) = key::range_of(&prefix);
@@ -73,10 +73,7 @@ fn read_filter_consumers<R: Rows>(rows: &R, names: &[&str]) -> Vec<(FilterId, Fi
 }
 
 /// Creates, changes or removes a consumer over a subject filter, and starts to apply the change to all matching rooms.
-pub(crate) fn apply_filter_change<R: Rows>(
-    step: &mut Step<'_, R>,
-    command: FilterChange,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_filter_change(step: &mut Step<'_>, command: FilterChange) -> Result<CommandReply, Reject> {
     require(step.has_work_queues_level(), || {
         invalid(format!("a consumer over a filter: this shard is below feature level {WORK_QUEUES_LEVEL}"))
     })?;
@@ -123,7 +120,7 @@ pub(crate) fn apply_filter_change<R: Rows>(
 
 /// Creates the row of a consumer over a filter, unless it exists. Fails if the ordering key differs from the existing
 /// one, or a limit is reached.
-fn create_filter_row<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
+fn create_filter_row(step: &mut Step<'_>, id: &FilterId, command: &FilterChange) -> Result<(), Reject> {
     require_at_most(command.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(known) = rows::get::<FilterRow>(step.rows, &id.key()) {
         let is_same = command.key_header.is_empty() || command.key_header == known.key_header;
@@ -170,7 +167,7 @@ fn merge_changes(later: ConsumerChange, earlier: ConsumerChange) -> ConsumerChan
 /// Starts a pass over all rooms that creates the missing consumers for a user's subject filters, because the user's
 /// access has changed and they may now read more rooms. If `principal` is a role, the pass covers the filters of all
 /// users.
-pub(crate) fn sweep_after_access_change<R: Rows>(step: &mut Step<'_, R>, principal: &Principal) {
+pub(crate) fn sweep_after_access_change(step: &mut Step<'_>, principal: &Principal) {
     let user = match principal {
         Principal::User(user) => Some(user.as_str()),
         _ => None,
@@ -184,7 +181,7 @@ pub(crate) fn sweep_after_access_change<R: Rows>(step: &mut Step<'_, R>, princip
 
 /// Continues to apply changes of consumers over subject filters to the rooms that they have not reached yet, up to the
 /// limit of rooms for one log entry.
-pub(crate) fn continue_sweeps<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn continue_sweeps(step: &mut Step<'_>) {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     let mut rooms_left = SWEEP_ROOMS_MAX;
     for (key, value) in step.rows.scan(&from, &to, FILTERS_MAX) {
@@ -195,7 +192,7 @@ pub(crate) fn continue_sweeps<R: Rows>(step: &mut Step<'_, R>) {
 }
 
 /// Returns whether the change of any filter has yet to reach all rooms, so that the next tick has work.
-pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
+pub(crate) fn is_sweeping(rows: &dyn Rows) -> bool {
     let (from, to) = key::range_of_kind(ordinal::SWEEP);
     !rows.scan(&from, &to, 1).is_empty()
 }
@@ -203,7 +200,7 @@ pub(crate) fn is_sweeping<R: Rows>(rows: &R) -> bool {
 /// Applies the change of a consumer over a filter to the next rooms, at most `rooms_left`, and subtracts the number of
 /// examined rooms from `rooms_left`. Stores the progress in `sweep` if more rooms may remain, and deletes that row
 /// otherwise.
-fn continue_sweep<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
+fn continue_sweep(step: &mut Step<'_>, id: &FilterId, mut sweep: SweepRow, rooms_left: &mut usize) {
     let (first, to) = key::range_of_kind(ordinal::ROOM);
     let from = RoomId::from_bytes(&sweep.after_room).map_or(first, |room| key::after(&Key::Room(room)));
     let page = step.rows.scan(&from, &to, *rooms_left);
@@ -227,8 +224,8 @@ fn continue_sweep<R: Rows>(step: &mut Step<'_, R>, id: &FilterId, mut sweep: Swe
     }
 }
 
-fn sweep_room<R: Rows>(
-    step: &mut Step<'_, R>,
+fn sweep_room(
+    step: &mut Step<'_>,
     (id, room): (&ConsumerId, &mut RoomRow),
     (swept, sweep): (&SubjectFilter, &SweepRow),
     same_name: &[(FilterId, FilterRow)],
@@ -283,13 +280,13 @@ fn narrowest_matching_filter<'a>(same_name: &'a [(FilterId, FilterRow)], room: &
 
 /// Returns whether the room matches a subject filter over which the same user has a consumer with the same name as
 /// `id`.
-pub(super) fn is_selected_by_filter<R: Rows>(rows: &R, id: &ConsumerId, room: &RoomRow) -> bool {
+pub(super) fn is_selected_by_filter(rows: &dyn Rows, id: &ConsumerId, room: &RoomRow) -> bool {
     narrowest_matching_filter(&read_filter_consumers(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
 }
 
 /// Records that a consumer was removed from one room, so that a subject filter does not recreate it there. The
 /// exclusion ends when the user puts the consumer over a matching filter again.
-pub(super) fn exclude_room<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) {
+pub(super) fn exclude_room(step: &mut Step<'_>, id: &ConsumerId, room: &RoomRow) {
     if is_selected_by_filter(step.rows, id, room) {
         step.rows.put(id.filter_exclusion_key().encode(), Default::default());
     }
@@ -297,8 +294,8 @@ pub(super) fn exclude_room<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, roo
 
 /// Creates a consumer in the room for each filter that matches it. For a new room, `member` is `None` and all users'
 /// filters count. For a new member, only that member's filters count.
-pub(crate) fn create_matching_consumers<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn create_matching_consumers(
+    step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
     member: Option<&Handle>,
 ) {
@@ -318,8 +315,8 @@ pub(crate) fn create_matching_consumers<R: Rows>(
 /// Creates the consumers of a work queue for the consumers over filters that join all their user's queues
 /// (`joins_queues`). `user` is a new member, or `None` for all members of a room that has just become a work queue.
 /// Each consumer starts at the sequence at which its user joined.
-pub(crate) fn create_work_queue_consumers<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn create_work_queue_consumers(
+    step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
     user: Option<&Handle>,
 ) {
@@ -353,7 +350,7 @@ pub(crate) fn create_work_queue_consumers<R: Rows>(
 }
 
 /// Creates a filter's consumer in one room, unless the user may not read the room, or the consumer was removed from it.
-fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
+fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
     let may = access::rights_in_room(step.rows, id.room, room, id.user.as_str());
     if !may.subscribe || rows::exists(step.rows, &id.filter_exclusion_key()) {
         return;
@@ -387,7 +384,7 @@ fn create_from_filter<R: Rows>(step: &mut Step<'_, R>, (id, room): (&ConsumerId,
     retention::schedule_queue_check(step, (id.room, room));
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists a user's consumers over filters, or only those called `name`. Call it only on a shard.
     pub fn filter_consumers(&self, user: &Handle, name: Option<&ConsumerName>) -> Vec<FilterConsumer> {
         let names: Vec<&str> = [user.as_str()].into_iter().chain(name.map(ConsumerName::as_str)).collect();
@@ -403,23 +400,19 @@ impl<R: Rows> Machine<R> {
             joins_queues: row.joins_queues,
             rate: row.rate,
         };
-        read_filter_consumers(&self.rows, &names).into_iter().map(describe).collect()
+        read_filter_consumers(self.rows(), &names).into_iter().map(describe).collect()
     }
 
     /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Call it only on
     /// a shard.
     pub fn is_sweeping(&self, user: &Handle, name: &ConsumerName, filter: &SubjectFilter) -> bool {
-        rows::exists(&self.rows, &Key::Sweep(user.as_str(), name.as_str(), filter.as_str()))
+        rows::exists(self.rows(), &Key::Sweep(user.as_str(), name.as_str(), filter.as_str()))
     }
 }
 
 /// Checks that the room has a consumer for each subject filter that matches it. The check is skipped while the change
 /// of any filter has yet to reach all rooms.
-pub(super) fn check_room_has_filter_consumers<R: Rows>(
-    rows: &R,
-    room_id: RoomId,
-    room: &RoomRow,
-) -> Result<(), String> {
+pub(super) fn check_room_has_filter_consumers(rows: &dyn Rows, room_id: RoomId, room: &RoomRow) -> Result<(), String> {
     if is_sweeping(rows) {
         return Ok(());
     }

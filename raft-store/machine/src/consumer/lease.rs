@@ -107,8 +107,8 @@ pub(super) fn ranges_with_lease(settlements: &[Settlement]) -> Vec<SequenceRange
 }
 
 /// Keeps of each settlement that names a lease only the entries that are still held under it.
-pub(super) fn check_leases<R: Rows>(
-    rows: &R,
+pub(super) fn check_leases(
+    rows: &dyn Rows,
     id: &ConsumerId,
     cursor: &Cursor,
     settlements: &[Settlement],
@@ -155,7 +155,7 @@ pub(super) fn check_leases<R: Rows>(
 
 /// Returns the last lease of an unfinished entry that is a dead letter or lies ahead of the consumer, or 0 if it has
 /// none. Returns `None` if the entry is finished.
-fn lease_outside_runs<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, sequence: u64) -> Option<u64> {
+fn lease_outside_runs(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor, sequence: u64) -> Option<u64> {
     let shelves = [(DeadLetterShelf::Dead, cursor.row.dead), (DeadLetterShelf::Revived, cursor.row.revived)];
     let on_shelf =
         |(shelf, summary): (DeadLetterShelf, _)| shelf.find(rows, (id, summary), sequence..sequence + 1, 1).pop();

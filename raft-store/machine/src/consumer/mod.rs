@@ -91,7 +91,7 @@ impl ConsumerId {
 
     /// Reads the consumer's room. Fails if the room was removed, or if the consumer's user may not read it at this
     /// point in the log.
-    fn require_readable_room<R: Rows>(&self, rows: &R) -> Result<RoomRow, Reject> {
+    fn require_readable_room(&self, rows: &dyn Rows) -> Result<RoomRow, Reject> {
         let room: Option<RoomRow> = rows::get(rows, &Key::Room(self.room));
         let may_read = |room: &RoomRow| access::rights_in_room(rows, self.room, room, self.user.as_str()).subscribe;
         let room = room.filter(may_read).ok_or_else(|| room_not_found(self.room))?;
@@ -99,7 +99,7 @@ impl ConsumerId {
         Ok(room)
     }
 
-    fn require_row<R: Rows>(&self, rows: &R) -> Result<ConsumerRow, Reject> {
+    fn require_row(&self, rows: &dyn Rows) -> Result<ConsumerRow, Reject> {
         rows::get(rows, &self.key()).ok_or_else(|| self.not_found_error())
     }
 
@@ -114,8 +114,8 @@ impl ConsumerId {
 }
 
 /// Reads the first `limit` consumers in a range of row keys.
-fn read_consumers_in_range<R: Rows>(
-    rows: &R,
+fn read_consumers_in_range(
+    rows: &dyn Rows,
     (from, to): (Vec<u8>, Vec<u8>),
     limit: usize,
 ) -> Vec<(ConsumerId, ConsumerRow)> {
@@ -133,14 +133,14 @@ fn read_consumers_in_range<R: Rows>(
 }
 
 /// Reads the first `limit` consumers of a room, sorted by their row keys.
-fn read_room_consumers<R: Rows>(rows: &R, room: RoomId, limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
+fn read_room_consumers(rows: &dyn Rows, room: RoomId, limit: usize) -> Vec<(ConsumerId, ConsumerRow)> {
     read_consumers_in_range(rows, key::range_of_room(ordinal::CONSUMER, room), limit)
 }
 
 /// Stores a consumer's changed state, including its dead letters, its waiting entries and the time at which it next has
 /// a job. Returns the consumer's main row. The call may change `room`, which the caller must then store.
-fn save_consumer<R: Rows>(
-    step: &mut Step<'_, R>,
+fn save_consumer(
+    step: &mut Step<'_>,
     id: &ConsumerId,
     mut cursor: Cursor,
     room: &mut RoomRow,
@@ -160,7 +160,7 @@ fn save_consumer<R: Rows>(
     row
 }
 
-fn delete_consumer_rows<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut row: ConsumerRow) {
+fn delete_consumer_rows(step: &mut Step<'_>, id: &ConsumerId, mut row: ConsumerRow) {
     dead::delete_all_shelves(step.rows, id, &mut row);
     due::remove_from_due_index(step.rows, id, &row);
     let mut cursor = Cursor::for_step(row, step);
@@ -169,10 +169,10 @@ fn delete_consumer_rows<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, mut ro
 }
 
 /// Runs `change` on a copy of the room's row, and writes the copy if it was modified.
-fn update_room<R: Rows, T>(
-    step: &mut Step<'_, R>,
+fn update_room<T>(
+    step: &mut Step<'_>,
     (id, before): (RoomId, &RoomRow),
-    change: impl FnOnce(&mut Step<'_, R>, &mut RoomRow) -> T,
+    change: impl FnOnce(&mut Step<'_>, &mut RoomRow) -> T,
 ) -> T {
     let mut room = before.clone();
     let result = change(step, &mut room);
@@ -182,7 +182,7 @@ fn update_room<R: Rows, T>(
     result
 }
 
-pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(put.consumer.as_ref())?;
     let mut room = id.require_readable_room(step.rows)?;
     require(!is_ephemeral(&room), || {
@@ -275,7 +275,7 @@ pub(crate) fn put_consumer<R: Rows>(step: &mut Step<'_, R>, put: ConsumerPut) ->
 }
 
 /// Builds the row of a new consumer. Fails if the user has reached the limit of consumers in the room.
-fn new_consumer_row<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
+fn new_consumer_row(step: &mut Step<'_>, id: &ConsumerId, room: &RoomRow) -> Result<ConsumerRow, Reject> {
     let (from, to) = key::range_of_consumers(id.room, id.user.as_str());
     let others = step.rows.scan(&from, &to, CONSUMERS_PER_USER_MAX).len();
     require(others < CONSUMERS_PER_USER_MAX, || {
@@ -292,10 +292,7 @@ fn new_consumer_row<R: Rows>(step: &mut Step<'_, R>, id: &ConsumerId, room: &Roo
     })
 }
 
-pub(crate) fn remove_consumer<R: Rows>(
-    step: &mut Step<'_, R>,
-    remove: &ConsumerRemove,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn remove_consumer(step: &mut Step<'_>, remove: &ConsumerRemove) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(remove.consumer.as_ref())?;
     let Some(room) = rows::get::<RoomRow>(step.rows, &Key::Room(id.room)) else { return Ok(done()) };
     update_room(step, (id.room, &room), |step, room| {
@@ -314,7 +311,7 @@ pub(crate) fn remove_consumer<R: Rows>(
     Ok(done())
 }
 
-pub(crate) fn fetch_jobs<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
+pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(fetch.consumer.as_ref())?;
     let room = id.require_readable_room(step.rows)?;
     let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.require_row(step.rows)?, step) };
@@ -363,7 +360,7 @@ pub(crate) fn fetch_jobs<R: Rows>(step: &mut Step<'_, R>, fetch: &ConsumerFetch)
     Ok(CommandReply::Fetched(reply))
 }
 
-pub(crate) fn settle_jobs<R: Rows>(step: &mut Step<'_, R>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
+pub(crate) fn settle_jobs(step: &mut Step<'_>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
     require_at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
     if recovery::was_restored_since(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
         // After a restore, the sequences may name other messages. Jobs that survived the restore are delivered again.
@@ -431,8 +428,8 @@ fn settled_range(settlement: &Settlement) -> Range<u64> {
 
 /// Saves a consumer, and schedules a retention check if it has made progress. `finished` is the first sequence that the
 /// consumer still needed before the command.
-fn save_and_schedule_retention<R: Rows>(
-    step: &mut Step<'_, R>,
+fn save_and_schedule_retention(
+    step: &mut Step<'_>,
     id: &ConsumerId,
     cursor: Cursor,
     room: &mut RoomRow,
@@ -444,7 +441,7 @@ fn save_and_schedule_retention<R: Rows>(
 }
 
 /// Deletes the consumers of a removed room, as far as `budget` allows. Returns whether all are gone.
-pub(crate) fn delete_for_removed_room<R: Rows>(rows: &mut R, room: RoomId, budget: &mut DeletionBudget) -> bool {
+pub(crate) fn delete_for_removed_room(rows: &mut dyn Rows, room: RoomId, budget: &mut DeletionBudget) -> bool {
     if ![ordinal::SET_ASIDE, ordinal::OVERFLOW, ordinal::LEFT_OUT]
         .into_iter()
         .all(|kind| budget.delete(rows, key::range_of_room(kind, room)))

@@ -34,7 +34,7 @@ impl OverflowTable {
     }
 
     /// Returns the first key within `range` that has a row in this table of the consumer's overflow.
-    fn first<R: Rows>(self, rows: &R, id: &ConsumerId, range: Range<TableKey>) -> Option<TableKey> {
+    fn first(self, rows: &dyn Rows, id: &ConsumerId, range: Range<TableKey>) -> Option<TableKey> {
         let (key, _) = rows.scan(&self.key(id, range.start).encode(), &self.key(id, range.end).encode(), 1).pop()?;
         let Some(Key::Overflow(.., value, page)) = Key::parse(&key) else {
             unreachable!("{key:?} among the waiting entries")
@@ -43,7 +43,7 @@ impl OverflowTable {
     }
 }
 
-fn read_page<R: Rows>(rows: &R, id: &ConsumerId, page: u64) -> Unacked {
+fn read_page(rows: &dyn Rows, id: &ConsumerId, page: u64) -> Unacked {
     Unacked::new(rows::get::<OverflowPageRow>(rows, &OverflowTable::Pages.key(id, (0, page))).unwrap_or_default().runs)
 }
 
@@ -76,7 +76,7 @@ impl<'a> Overflow<'a> {
         Self { id, summary: summary.unwrap_or_default(), pages: BTreeMap::new() }
     }
 
-    fn page<R: Rows>(&mut self, rows: &R, number: u64) -> &mut Unacked {
+    fn page(&mut self, rows: &dyn Rows, number: u64) -> &mut Unacked {
         let load = || {
             let stored = read_page(rows, self.id, number);
             (stored.clone(), stored)
@@ -86,11 +86,11 @@ impl<'a> Overflow<'a> {
 
     /// Returns the range of waiting entries that contains `sequence`, or `None` if that entry is not in the consumer's
     /// overflow rows.
-    pub(super) fn find<R: Rows>(&mut self, rows: &R, sequence: u64) -> Option<UnackedRun> {
+    pub(super) fn find(&mut self, rows: &dyn Rows, sequence: u64) -> Option<UnackedRun> {
         self.page(rows, page_of(sequence)).find(sequence).copied()
     }
 
-    fn first_page_with_key<R: Rows>(&self, rows: &R, key: u64) -> Option<u64> {
+    fn first_page_with_key(&self, rows: &dyn Rows, key: u64) -> Option<u64> {
         // The overflow usually has few keys, so the bit mask saves most keys an index lookup.
         if key == 0 || self.summary.key_bits & ordering_key_bit(key) == 0 {
             return None;
@@ -99,19 +99,19 @@ impl<'a> Overflow<'a> {
         OverflowTable::ByKey.first(rows, self.id, pages).map(|(_, page)| page)
     }
 
-    pub(super) fn has_key<R: Rows>(&self, rows: &R, key: u64) -> bool {
+    pub(super) fn has_key(&self, rows: &dyn Rows, key: u64) -> bool {
         self.first_page_with_key(rows, key).is_some()
     }
 
     /// Returns the waiting entries with this ordering key from the first overflow page that has any.
-    pub(super) fn first_runs_with_key<R: Rows>(&mut self, rows: &R, key: u64) -> Vec<UnackedRun> {
+    pub(super) fn first_runs_with_key(&mut self, rows: &dyn Rows, key: u64) -> Vec<UnackedRun> {
         let Some(page) = self.first_page_with_key(rows, key) else { return Vec::new() };
         self.page(rows, page).runs().iter().filter(|run| run.key == key).copied().collect()
     }
 
     /// Removes and returns the waiting entries within `range`, one page at a time. Reads no further page once it has
     /// collected `runs_max` ranges of entries.
-    pub(super) fn take<R: Rows>(&mut self, rows: &R, range: Range<u64>, runs_max: usize) -> Vec<UnackedRun> {
+    pub(super) fn take(&mut self, rows: &dyn Rows, range: Range<u64>, runs_max: usize) -> Vec<UnackedRun> {
         let range = range.start.max(self.summary.first_sequence)..range.end.min(self.summary.end_sequence);
         let mut taken = Vec::new();
         let mut next = (!range.is_empty()).then(|| page_of(range.start));
@@ -126,7 +126,7 @@ impl<'a> Overflow<'a> {
     }
 
     /// Removes and returns up to `count_max` entries that are due.
-    pub(super) fn take_due<R: Rows>(&mut self, rows: &R, now: u64, count_max: u64) -> Vec<UnackedRun> {
+    pub(super) fn take_due(&mut self, rows: &dyn Rows, now: u64, count_max: u64) -> Vec<UnackedRun> {
         let mut taken = Vec::new();
         let mut left = count_max;
         let mut from = (self.summary.due_ms, 0);
@@ -148,7 +148,7 @@ impl<'a> Overflow<'a> {
 
     /// Adds a range of waiting entries to the consumer's overflow rows. The consumer must not track these entries
     /// elsewhere.
-    pub(super) fn put<R: Rows>(&mut self, rows: &R, run: UnackedRun) {
+    pub(super) fn put(&mut self, rows: &dyn Rows, run: UnackedRun) {
         for (number, part) in split_by_page(sequences(&run)) {
             let count = (part.end - part.start) as u32;
             self.page(rows, number).put(UnackedRun { first_sequence: part.start, count, ..run });
@@ -157,7 +157,7 @@ impl<'a> Overflow<'a> {
 
     /// Writes the changed pages of waiting entries, and updates their indexes. Returns the summary to store in the
     /// consumer's main row, or `None` if no entries are left.
-    pub(super) fn write<R: Rows>(self, rows: &mut R) -> Option<OverflowRow> {
+    pub(super) fn write(self, rows: &mut dyn Rows) -> Option<OverflowRow> {
         let Self { id, mut summary, mut pages } = self;
         pages.retain(|_, (stored, page)| stored != page);
         let Some(&first_changed) = pages.keys().next() else { return (summary.count > 0).then_some(summary) };
@@ -198,8 +198,8 @@ impl<'a> Overflow<'a> {
 
 /// Checks that the indexes and the summary of a consumer's overflow rows agree with the entries in those rows. Returns
 /// all these entries, and the number of rows.
-pub(super) fn check_overflow_indexes<R: Rows>(
-    rows: &R,
+pub(super) fn check_overflow_indexes(
+    rows: &dyn Rows,
     id: &ConsumerId,
     summary: Option<OverflowRow>,
 ) -> Result<(Unacked, u64), String> {

@@ -25,10 +25,7 @@ use crate::room::{closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn restore_consumer<R: Rows>(
-    step: &mut Step<'_, R>,
-    restore: ConsumerRestore,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn restore_consumer(step: &mut Step<'_>, restore: ConsumerRestore) -> Result<CommandReply, Reject> {
     require(step.has_jobs_level(), || {
         invalid(format!("restore a consumer: this shard is below feature level {JOBS_LEVEL}"))
     })?;
@@ -67,8 +64,8 @@ pub(crate) fn restore_consumer<R: Rows>(
 
 /// Creates a consumer from its backup, paused until its position is restored. If `replaced` is given, that existing
 /// consumer is deleted first.
-fn create_paused_for_restore<R: Rows>(
-    step: &mut Step<'_, R>,
+fn create_paused_for_restore(
+    step: &mut Step<'_>,
     id: &ConsumerId,
     room: &RoomRow,
     saved: SavedConsumer,
@@ -144,7 +141,7 @@ fn advance_to_saved_position(mut cursor: Cursor, room: &RoomRow, saved: SavedCon
 }
 
 /// Lists a consumer's unfinished jobs and dead letters for a backup, in ascending order of sequence.
-fn list_unfinished_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<SavedJob>, String> {
+fn list_unfinished_jobs(rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) -> Result<Vec<SavedJob>, String> {
     let (overflow, _) = overflow::check_overflow_indexes(rows, id, row.overflow)?;
     let has_space = dead::shelf_row_count(row.dead) as usize + row.failures.len() <= DEAD_LETTERS_MAX as usize;
     let mut jobs = Vec::new();
@@ -184,13 +181,13 @@ fn list_unfinished_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -
     Ok(jobs)
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Exports all consumers of a room with their unfinished jobs, from the rows of a backup. Fails if the rows are
     /// inconsistent. Call it only on a shard.
     pub fn saved_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>, String> {
         let describe = |(id, row): (ConsumerId, ConsumerRow)| -> Result<SavedConsumer, String> {
             Ok(SavedConsumer {
-                jobs: list_unfinished_jobs(&self.rows, &id, &row)
+                jobs: list_unfinished_jobs(self.rows(), &id, &row)
                     .map_err(|why| format!("consumer {}: {why}", id.name))?,
                 user: id.user.to_string(),
                 name: id.name.to_string(),
@@ -202,13 +199,13 @@ impl<R: Rows> Machine<R> {
                 next_sequence: row.next_sequence,
             })
         };
-        read_room_consumers(&self.rows, room, usize::MAX).into_iter().map(describe).collect()
+        read_room_consumers(self.rows(), room, usize::MAX).into_iter().map(describe).collect()
     }
 
     /// Returns whether a consumer is paused until its position has been restored from a backup. Call it only on a
     /// shard.
     pub fn is_consumer_held(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> bool {
-        rows::get::<ConsumerRow>(&self.rows, &Key::Consumer(room, user.as_str(), name.as_str()))
+        rows::get::<ConsumerRow>(self.rows(), &Key::Consumer(room, user.as_str(), name.as_str()))
             .is_some_and(|row| row.is_held)
     }
 }

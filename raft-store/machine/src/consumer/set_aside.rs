@@ -27,8 +27,8 @@ use crate::step::Step;
 const REMEMBERED_RANGES_MAX: usize = 32;
 
 /// Sets aside the unfinished entries in `range`, so that the consumer skips them. Dead letters are kept.
-pub(super) fn set_range_aside<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn set_range_aside(
+    step: &mut Step<'_>,
     id: &ConsumerId,
     cursor: &mut Cursor,
     room: &RoomRow,
@@ -59,8 +59,8 @@ pub(super) fn record_declined_jobs(cursor: &mut Cursor, settlements: &[Settlemen
 
 /// Ends the retry delay of the jobs at or after `from` that other workers could not decrypt, so that a worker that can
 /// decrypt them gets them at once.
-pub(super) fn make_declined_jobs_due<R: Rows>(
-    rows: &mut R,
+pub(super) fn make_declined_jobs_due(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &mut Cursor,
     from: u64,
@@ -93,14 +93,14 @@ pub(super) fn truncate_ranges(ranges: &mut Vec<SequenceRange>, end: u64) {
 }
 
 /// Counts the stored jobs that the consumer has set aside: it skipped them because its workers cannot decrypt them.
-pub(super) fn count_set_aside_jobs<R: Rows>(rows: &R, room: (RoomId, &RoomRow), row: &ConsumerRow) -> u64 {
+pub(super) fn count_set_aside_jobs(rows: &dyn Rows, room: (RoomId, &RoomRow), row: &ConsumerRow) -> u64 {
     row.set_aside.iter().map(|range| backlog::count_jobs_in(rows, room, range.start..range.end)).sum()
 }
 
 /// Returns the ranges of sequences during which none of `users` was entitled to the room's encryption keys, in
 /// ascending order. Returns `None` if the roster cannot be read.
-fn unreadable_ranges<R: Rows>(
-    rows: &R,
+fn unreadable_ranges(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     users: &BTreeSet<String>,
 ) -> Option<Vec<SequenceRange>> {
@@ -139,7 +139,7 @@ fn unreadable_ranges<R: Rows>(
     Some(times)
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the ranges of sequences that a consumer should skip because `worker` cannot decrypt the entries in
     /// `unreadable`. Each range is a whole period around such an entry in which none of the consumer's users was a
     /// member. Returns `None` if `worker` is not a member, or joined before all the entries. Call it only on a shard.
@@ -150,13 +150,13 @@ impl<R: Rows> Machine<R> {
         worker: &Handle,
         unreadable: &[Settlement],
     ) -> Option<Vec<SequenceRange>> {
-        let member: MemberRow = rows::get(&self.rows, &Key::Member(room, worker.as_str()))?;
+        let member: MemberRow = rows::get(self.rows(), &Key::Member(room, worker.as_str()))?;
         if unreadable.iter().all(|settlement| settlement.first_sequence >= member.since_sequence) {
             return None;
         }
         let mut users = BTreeSet::from([user.to_string(), worker.to_string()]);
         users.extend(self.consumer_shared_with(room, user, name)?);
-        let mut times = unreadable_ranges(&self.rows, (room, &self.room(room)?), &users)?;
+        let mut times = unreadable_ranges(self.rows(), (room, &self.room(room)?), &users)?;
         times.retain(|time| {
             unreadable.iter().map(settled_range).any(|range| range.start < time.end && time.start < range.end)
         });

@@ -13,10 +13,7 @@ use crate::room::{access, closing, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn hand_over_consumer<R: Rows>(
-    step: &mut Step<'_, R>,
-    command: &ConsumerHandOver,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn hand_over_consumer(step: &mut Step<'_>, command: &ConsumerHandOver) -> Result<CommandReply, Reject> {
     let old = ConsumerId::from_reference(command.consumer.as_ref())?;
     let new = ConsumerId { room: old.room, user: parse(&command.successor)?, name: old.name.clone() };
     let room = closing::require_manageable(step.rows, old.room, &command.actor)?;
@@ -63,7 +60,7 @@ fn consumer_key_prefix(kind: u8, id: &ConsumerId) -> Vec<u8> {
     [&[kind][..], &id.key().encode()[1..], &[0]].concat()
 }
 
-fn move_rows<R: Rows>(rows: &mut R, old_prefix: &[u8], new_prefix: &[u8]) {
+fn move_rows(rows: &mut dyn Rows, old_prefix: &[u8], new_prefix: &[u8]) {
     let (from, to) = range_of(old_prefix);
     for (key, value) in rows.scan(&from, &to, usize::MAX) {
         rows.delete(&key);

@@ -26,7 +26,7 @@ const UNSWEPT_ALIGNMENT: u64 = 256;
 const UNSWEPT_RANGES_MAX: usize = 32;
 
 /// Makes the next tick look at `range` of a work queue, because a consumer no longer needs some of its entries.
-pub(super) fn reconsider<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), range: Range<u64>) {
+pub(super) fn reconsider(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), range: Range<u64>) {
     if !room.until_acked || !step.has_gaps_level() {
         return;
     }
@@ -51,8 +51,8 @@ pub(super) fn reconsider<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &
 }
 
 /// Deletes the jobs that all `consumers` have finished, as far as `budget` allows, and schedules a tick for the rest.
-pub(super) fn sweep_finished_jobs<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn sweep_finished_jobs(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     consumers: &[(ConsumerId, ConsumerRow)],
     budget: &mut DeletionBudget,
@@ -82,8 +82,8 @@ pub(super) fn sweep_finished_jobs<R: Rows>(
 }
 
 /// Deletes the finished jobs at the start of `range`, and returns the sequence up to which it has looked.
-fn sweep_range<R: Rows>(
-    step: &mut Step<'_, R>,
+fn sweep_range(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     consumers: &[(ConsumerId, ConsumerRow)],
     range: Range<u64>,
@@ -129,7 +129,7 @@ struct KeptEntries {
 }
 
 impl KeptEntries {
-    fn add_unfinished_jobs<R: Rows>(&mut self, rows: &R, id: &ConsumerId, row: &ConsumerRow) {
+    fn add_unfinished_jobs(&mut self, rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) {
         self.ranges.extend(row.unacked.iter().map(sequences));
         for (shelf, summary) in [(DeadLetterShelf::Dead, row.dead), (DeadLetterShelf::Revived, row.revived)] {
             let letters = shelf.find(rows, (id, summary), self.window.clone(), self.limit);

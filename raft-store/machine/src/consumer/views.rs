@@ -23,7 +23,7 @@ const LISTED_DEAD_LETTERS_MAX: usize = 100;
 
 /// Builds the description of a consumer for the API. Dead letters that retention has deleted are reported as missed,
 /// even if the consumer has not removed them yet.
-pub(super) fn describe_consumer<R: Rows>(rows: &R, id: &ConsumerId, cursor: Cursor) -> Consumer {
+pub(super) fn describe_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: Cursor) -> Consumer {
     let row = ConsumerRow { unacked: cursor.unacked.runs().to_vec(), ..cursor.row.clone() };
     let has_dead = row.dead.is_some() || row.unacked.iter().any(|run| run.dead);
     let needs_room = has_dead || row.rate.is_some() || !row.set_aside.is_empty();
@@ -62,13 +62,13 @@ pub(super) fn describe_consumer<R: Rows>(rows: &R, id: &ConsumerId, cursor: Curs
 
 /// Returns whether a consumer has jobs that are due, ignoring its pause and rate limit. Entries that are not jobs, such
 /// as roster events, do not count, because they do not wake the workers of a filter.
-fn has_due_jobs<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> bool {
+fn has_due_jobs(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor, room: &RoomRow) -> bool {
     let has_new = backlog::count_jobs_from(rows, (id.room, room), cursor.row.next_sequence) > 0;
     cursor.next_due_ms(has_new) <= cursor.now
 }
 
 /// Returns a consumer's backlog: the number of jobs at or after its position, without dead letters.
-fn count_undelivered_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow) -> u64 {
+fn count_undelivered_jobs(rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
     let from = row.next_sequence.max(room.floor);
     // After a reset, dead letters lie ahead. Below feature level 13 they include expired ones; one page is checked for
@@ -82,10 +82,10 @@ fn count_undelivered_jobs<R: Rows>(rows: &R, id: &ConsumerId, row: &ConsumerRow)
     backlog::count_jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     fn consumer_row(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(ConsumerId, ConsumerRow)> {
         let id = ConsumerId { room, user: user.clone(), name: name.clone() };
-        let row = rows::get(&self.rows, &id.key())?;
+        let row = rows::get(self.rows(), &id.key())?;
         Some((id, row))
     }
 
@@ -93,15 +93,15 @@ impl<R: Rows> Machine<R> {
     fn describe_range(&self, range: (Vec<u8>, Vec<u8>), limit: usize) -> Vec<(ConsumerId, Consumer)> {
         let group = self.group_row();
         let describe = |(id, row): (ConsumerId, _)| {
-            let undelivered = count_undelivered_jobs(&self.rows, &id, &row);
+            let undelivered = count_undelivered_jobs(self.rows(), &id, &row);
             let consumer = Consumer {
                 user: id.user.to_string(),
                 undelivered,
-                ..describe_consumer(&self.rows, &id, Cursor::new(row, &group, self.limits))
+                ..describe_consumer(self.rows(), &id, Cursor::new(row, &group, self.limits))
             };
             (id, consumer)
         };
-        read_consumers_in_range(&self.rows, range, limit).into_iter().map(describe).collect()
+        read_consumers_in_range(self.rows(), range, limit).into_iter().map(describe).collect()
     }
 
     /// Lists a user's consumers in a room, sorted by name. Call it only on a shard.
@@ -129,7 +129,7 @@ impl<R: Rows> Machine<R> {
     /// Returns a consumer's backlog: the number of jobs that it has yet to deliver. Returns `None` if the consumer does
     /// not exist. Call it only on a shard.
     pub fn consumer_backlog(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
-        self.consumer_row(room, user, name).map(|(id, row)| count_undelivered_jobs(&self.rows, &id, &row))
+        self.consumer_row(room, user, name).map(|(id, row)| count_undelivered_jobs(self.rows(), &id, &row))
     }
 
     /// Returns the users with whom a consumer's owner shares it, or `None` if the consumer does not exist. Call it only
@@ -154,7 +154,7 @@ impl<R: Rows> Machine<R> {
         limit: usize,
     ) -> Option<Vec<DeadMessage>> {
         let (id, row) = self.consumer_row(room, user, name)?;
-        Some(dead::list_dead_letters(&self.rows, &id, &row, from.max(self.room(room)?.floor)..u64::MAX, limit))
+        Some(dead::list_dead_letters(self.rows(), &id, &row, from.max(self.room(room)?.floor)..u64::MAX, limit))
     }
 
     /// Reports the delivery state of one entry in a consumer, such as waiting, held or dead. Returns `None` if the
@@ -172,10 +172,10 @@ impl<R: Rows> Machine<R> {
         lease::extend_by_outages(&mut row, &self.group_row());
         let run = row.unacked.iter().find(|run| (run.first_sequence..end_sequence(run)).contains(&sequence));
         let mut overflow = Overflow::new(&id, row.overflow);
-        let run = run.copied().or_else(|| overflow.find(&self.rows, sequence));
-        let state = if spans::first_stored_from(&self.rows, (id.room, &room), sequence) > sequence {
+        let run = run.copied().or_else(|| overflow.find(self.rows(), sequence));
+        let state = if spans::first_stored_from(self.rows(), (id.room, &room), sequence) > sequence {
             State::Deleted
-        } else if let Some(dead) = dead::list_dead_letters(&self.rows, &id, &row, only.clone(), 1).pop() {
+        } else if let Some(dead) = dead::list_dead_letters(self.rows(), &id, &row, only.clone(), 1).pop() {
             answer.deliveries = dead.deliveries;
             answer.reason = dead.reason;
             State::Dead
@@ -183,7 +183,7 @@ impl<R: Rows> Machine<R> {
             answer.deliveries = run.deliveries;
             answer.due_ms = run.due_ms.max(row.created_ms);
             let has_key = |other: &&UnackedRun| run.key != 0 && other.key == run.key && !other.dead;
-            let in_overflow = overflow.first_runs_with_key(&self.rows, run.key);
+            let in_overflow = overflow.first_runs_with_key(self.rows(), run.key);
             let first_of_key =
                 row.unacked.iter().chain(&in_overflow).filter(has_key).map(|run| run.first_sequence).min();
             match first_of_key.filter(|first| *first < sequence) {
@@ -194,7 +194,7 @@ impl<R: Rows> Machine<R> {
                 }
                 None => State::Waiting,
             }
-        } else if !DeadLetterShelf::Revived.find(&self.rows, (&id, row.revived), only, 1).is_empty() {
+        } else if !DeadLetterShelf::Revived.find(self.rows(), (&id, row.revived), only, 1).is_empty() {
             State::Waiting
         } else if sequence < row.next_sequence {
             answer.set_aside = row.set_aside.iter().any(|range| (range.start..range.end).contains(&sequence));
@@ -203,7 +203,7 @@ impl<R: Rows> Machine<R> {
             State::New
         };
         answer.set_state(state);
-        answer.consumer = Some(describe_consumer(&self.rows, &id, Cursor::new(row, &self.group_row(), self.limits)));
+        answer.consumer = Some(describe_consumer(self.rows(), &id, Cursor::new(row, &self.group_row(), self.limits)));
         Some(answer)
     }
 
@@ -211,7 +211,7 @@ impl<R: Rows> Machine<R> {
     /// not reached. Returns `None` if the consumer has no ordering key. Call it only on a shard.
     pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
         let (_, row) = self.consumer_row(room, user, name)?;
-        let next = spans::first_stored_from(&self.rows, (room, &self.room(room)?), row.next_sequence);
+        let next = spans::first_stored_from(self.rows(), (room, &self.room(room)?), row.next_sequence);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
     }
 

@@ -30,8 +30,8 @@ const REFILL_RUNS_MAX: usize = 16;
 
 /// Leases up to `count_max` of a consumer's entries to the current fetch, and returns them. They are new entries, or
 /// entries whose redelivery is due.
-pub(super) fn hand_out_entries<R: Rows>(
-    rows: &mut R,
+pub(super) fn hand_out_entries(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &mut Cursor,
     count_max: u64,
@@ -66,8 +66,8 @@ pub(super) fn hand_out_entries<R: Rows>(
 
 /// Applies workers' settlements, such as acknowledgements, to the entries in the consumer's overflow rows. `cursor`
 /// must already have accepted the same settlements.
-pub(super) fn settle_overflow_entries<R: Rows>(
-    rows: &mut R,
+pub(super) fn settle_overflow_entries(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &mut Cursor,
     settlements: &[Settlement],
@@ -100,8 +100,8 @@ pub(super) fn settle_overflow_entries<R: Rows>(
 
 /// Removes and returns the waiting entries within `ranges` from a consumer's overflow rows. For each range, it stops
 /// after about `runs_max` groups of consecutive entries.
-pub(super) fn remove_overflow_entries<R: Rows>(
-    rows: &mut R,
+pub(super) fn remove_overflow_entries(
+    rows: &mut dyn Rows,
     id: &ConsumerId,
     cursor: &mut Cursor,
     ranges: impl IntoIterator<Item = Range<u64>>,
@@ -116,7 +116,7 @@ pub(super) fn remove_overflow_entries<R: Rows>(
 
 /// Moves waiting entries between a consumer's main row and its overflow rows, so that entries with the same ordering
 /// key are delivered in order and none waits for ever. Examines only the ordering keys whose entries have changed.
-pub(super) fn restore_key_order<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+pub(super) fn restore_key_order(rows: &mut dyn Rows, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.row.overflow.is_none() || cursor.row.key_header.is_empty() {
         return;
     }
@@ -161,7 +161,7 @@ fn queue_behind_key(run: UnackedRun, now: u64) -> UnackedRun {
 
 /// If the main row is full, moves its waiting entries to the overflow, except those that can be delivered now. Call
 /// [`restore_key_order`] afterwards.
-pub(super) fn spill_to_overflow<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: &mut Cursor) {
+pub(super) fn spill_to_overflow(rows: &mut dyn Rows, id: &ConsumerId, cursor: &mut Cursor) {
     if cursor.unacked.waiting_slots() < cursor.waiting_max {
         return;
     }
@@ -187,7 +187,7 @@ pub(super) fn spill_to_overflow<R: Rows>(rows: &mut R, id: &ConsumerId, cursor: 
 
 /// Checks that a consumer's overflow rows are consistent, and that none of their entries can be overtaken by a later
 /// entry with the same ordering key, or wait for ever. Returns the number of overflow rows.
-pub(super) fn check_overflow_order<R: Rows>(rows: &R, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
+pub(super) fn check_overflow_order(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor) -> Result<u64, String> {
     let (overflow, row_count) = overflow::check_overflow_indexes(rows, id, cursor.row.overflow)?;
     let mut keys = BTreeSet::from([0]);
     for run in overflow.runs() {

@@ -25,12 +25,7 @@ use crate::step::Step;
 const REMOVED_CONSUMERS_MAX: usize = 32;
 
 /// Records that a consumer is being removed, so that its work queue keeps the unfinished jobs for a successor.
-pub(super) fn record_removed_consumer<R: Rows>(
-    step: &mut Step<'_, R>,
-    room: &mut RoomRow,
-    id: &ConsumerId,
-    row: &ConsumerRow,
-) {
+pub(super) fn record_removed_consumer(step: &mut Step<'_>, room: &mut RoomRow, id: &ConsumerId, row: &ConsumerRow) {
     if !room.until_acked || !step.has_work_queues_level() {
         return;
     }
@@ -57,8 +52,8 @@ pub(super) fn record_removed_consumer<R: Rows>(
 
 /// Records that a consumer has skipped entries on behalf of a user who may not delete them, so that a work queue keeps
 /// these entries. This is recorded in every room, because any room may become a work queue later.
-pub(super) fn record_skipped_entries<R: Rows>(
-    rows: &R,
+pub(super) fn record_skipped_entries(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     row: &mut ConsumerRow,
     skipped: Range<u64>,
@@ -89,8 +84,8 @@ fn first_sequence_finished_by_none(consumers: &[&ConsumerRow], mut floor: u64) -
 
 /// Deletes the jobs that all consumers of a work queue have finished, as far as `budget` allows. Those before the first
 /// unfinished job are left to the next rise of the floor. A queue without a current or recently removed consumer keeps all.
-pub(crate) fn delete_finished_jobs<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_finished_jobs(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
@@ -114,7 +109,7 @@ pub(crate) fn delete_finished_jobs<R: Rows>(
 
 /// Deletes the finished jobs of a work queue ahead of the next tick. Call it before a consumer is created, for which
 /// the tick would keep them.
-pub(super) fn delete_finished_jobs_now<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+pub(super) fn delete_finished_jobs_now(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow)) {
     if room.until_acked && step.has_gaps_level() && !closing::is_closed(room) {
         let mut budget = DeletionBudget::default();
         delete_finished_jobs(step, (id, room), &mut budget);
@@ -125,8 +120,8 @@ pub(super) fn delete_finished_jobs_now<R: Rows>(step: &mut Step<'_, R>, (id, roo
 
 /// Reads the consumers for which a work queue keeps jobs. Also ends the vacancies that are filled or too old, and schedules
 /// a retention check for the time at which the next one ends.
-fn read_counted_consumers<R: Rows>(
-    step: &mut Step<'_, R>,
+fn read_counted_consumers(
+    step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
 ) -> Vec<(ConsumerId, ConsumerRow)> {
     let mut consumers = Vec::new();
@@ -149,12 +144,7 @@ fn read_counted_consumers<R: Rows>(
 }
 
 /// Returns whether a consumer counts below feature level 14, and records in its row when its user has lost access.
-fn has_or_recently_had_access<R: Rows>(
-    step: &mut Step<'_, R>,
-    room: &mut RoomRow,
-    id: &ConsumerId,
-    row: &mut ConsumerRow,
-) -> bool {
+fn has_or_recently_had_access(step: &mut Step<'_>, room: &mut RoomRow, id: &ConsumerId, row: &mut ConsumerRow) -> bool {
     let may_read = access::rights_in_room(step.rows, id.room, room, id.user.as_str()).subscribe;
     if step.has_work_queues_level() && may_read == (row.orphaned_ms > 0) {
         row.orphaned_ms = if may_read { 0 } else { step.now().max(1) };
@@ -165,7 +155,7 @@ fn has_or_recently_had_access<R: Rows>(
 
 /// Returns whether a work queue still keeps the jobs of a consumer that was removed or lost access at `since_ms`. If
 /// so, schedules a retention check for the end of that grace period.
-fn is_in_grace_period<R: Rows>(step: &mut Step<'_, R>, room: (RoomId, &mut RoomRow), since_ms: u64) -> bool {
+fn is_in_grace_period(step: &mut Step<'_>, room: (RoomId, &mut RoomRow), since_ms: u64) -> bool {
     let until_ms = since_ms.saturating_add(JOBS_KEPT_FOR_SUCCESSOR.as_millis() as u64);
     let counts = step.expiry_clock_ms() < until_ms;
     if counts {

@@ -22,7 +22,7 @@ use crate::room::{closing, files};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn erase_message<R: Rows>(step: &mut Step<'_, R>, erase: &MessageErase) -> Result<CommandReply, Reject> {
+pub(crate) fn erase_message(step: &mut Step<'_>, erase: &MessageErase) -> Result<CommandReply, Reject> {
     require_wipes_level(step)?;
     let id = RoomId::from_bytes(&erase.room_id).map_err(invalid)?;
     let sequence = erase.sequence;
@@ -64,7 +64,7 @@ pub(crate) fn erase_message<R: Rows>(step: &mut Step<'_, R>, erase: &MessageEras
 
 /// Deletes the rows that track erased messages whose bytes were removed from disk by wipe number `wipe` or an earlier
 /// one. Returns the number of deleted rows.
-pub(super) fn delete_wiped_rows<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
+pub(super) fn delete_wiped_rows(rows: &mut dyn Rows, wipe: u64) -> u32 {
     let (from, to) = range_of_kind(ordinal::ERASING);
     let mut forgotten = 0;
     for (key, row) in rows.scan(&from, &to, usize::MAX) {
@@ -76,7 +76,7 @@ pub(super) fn delete_wiped_rows<R: Rows>(rows: &mut R, wipe: u64) -> u32 {
     forgotten
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists the erased messages whose content may still be in segment files, for one room or for all. Call it only on
     /// a shard.
     pub fn erasing(&self, room: Option<RoomId>) -> Vec<(RoomId, u64)> {

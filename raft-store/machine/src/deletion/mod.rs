@@ -9,12 +9,11 @@ use unibus_proto::v1::Reject;
 
 use crate::fields::{invalid, require};
 use crate::level::WIPES_LEVEL;
-use crate::rows::Rows;
 use crate::step::Step;
 
 /// Refuses an erase, wipe or rewrite if the shard's feature level is too low, because some replicas may not know these
 /// commands.
-fn require_wipes_level<R: Rows>(step: &Step<'_, R>) -> Result<(), Reject> {
+fn require_wipes_level(step: &Step<'_>) -> Result<(), Reject> {
     require(step.has_wipes_level(), || {
         invalid(format!("group {} does not have feature level {WIPES_LEVEL} yet", step.group_id))
     })

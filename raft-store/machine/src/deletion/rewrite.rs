@@ -102,10 +102,7 @@ impl Gaps {
     }
 }
 
-pub(crate) fn apply_segment_rewrite<R: Rows>(
-    step: &mut Step<'_, R>,
-    rewrite: SegmentRewrite,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_segment_rewrite(step: &mut Step<'_>, rewrite: SegmentRewrite) -> Result<CommandReply, Reject> {
     require_wipes_level(step)?;
     let SegmentRewrite { number, length, expires_ms, .. } = rewrite;
     require(Some(number) == step.group.rewrites.checked_add(1), || {
@@ -142,7 +139,7 @@ pub(crate) fn apply_segment_rewrite<R: Rows>(
 
 /// Reads the rows of the segment files that a rewrite replaces. Fails unless the files with these ids exist, are
 /// sealed, and are adjacent.
-fn read_source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
+fn read_source_files(rows: &dyn Rows, ids: &[u64]) -> Result<Vec<(u64, SegmentRow)>, Reject> {
     let found = read_segment_files(rows, ids.first().copied().map_or(0, last_segment), ids.len());
     let sealed = found.iter().filter(|(_, row)| is_sealed(row));
     let is_current = sealed.map(|(last, row)| rewritten_id(*last, row.rewrite)).eq(ids.iter().copied());
@@ -152,7 +149,7 @@ fn read_source_files<R: Rows>(rows: &R, ids: &[u64]) -> Result<Vec<(u64, Segment
 
 /// Parses the list of data that a rewritten segment file leaves out. Fails if the list includes anything that is not
 /// deleted.
-fn validate_omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
+fn validate_omissions(step: &Step<'_>, rewrite: &SegmentRewrite) -> Result<Omissions, Reject> {
     require_at_most(rewrite.floors.len(), FLOORS_MAX, "rooms of a rewrite")?;
     let place = |at: &RoomSequence| Ok((RoomId::from_bytes(&at.room_id).map_err(invalid)?, at.sequence));
     let floors: BTreeMap<_, _> = rewrite.floors.iter().map(place).collect::<Result<_, Reject>>()?;
@@ -174,7 +171,7 @@ fn validate_omissions<R: Rows>(step: &Step<'_, R>, rewrite: &SegmentRewrite) -> 
 }
 
 /// Parses the ranges above their rooms' floors that a rewritten file leaves out. Fails if one has a stored entry.
-fn validate_gaps<R: Rows>(step: &Step<'_, R>, ranges: &[RoomRange]) -> Result<Gaps, Reject> {
+fn validate_gaps(step: &Step<'_>, ranges: &[RoomRange]) -> Result<Gaps, Reject> {
     require_at_most(ranges.len(), GAPS_MAX, "gaps of a rewrite")?;
     let mut gaps = Gaps::default();
     for RoomRange { room_id, start, end } in
@@ -192,13 +189,13 @@ fn validate_gaps<R: Rows>(step: &Step<'_, R>, ranges: &[RoomRange]) -> Result<Ga
 }
 
 /// Returns the first sequence that a room still stores, or `u64::MAX` if the room no longer exists.
-fn first_stored_sequence<R: Rows>(rows: &R, room: RoomId) -> u64 {
+fn first_stored_sequence(rows: &dyn Rows, room: RoomId) -> u64 {
     rows::get::<RoomRow>(rows, &Key::Room(room)).map_or(u64::MAX, |row| row.floor)
 }
 
 /// Reads the rows of up to `limit` complete segment files, starting at the segment number `from`. A rewritten file can
 /// hold several segments, so each row comes with the number of its file's last segment.
-pub(super) fn read_segment_files<R: Rows>(rows: &R, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
+pub(super) fn read_segment_files(rows: &dyn Rows, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
     let (_, to) = range_of_kind(ordinal::SEGMENT);
     let file = |(key, row): (Bytes, Bytes)| match Key::parse(&key)? {
         Key::Segment(last) => Some((last, rows::decode(&key, row))),
@@ -208,23 +205,23 @@ pub(super) fn read_segment_files<R: Rows>(rows: &R, from: u64, limit: usize) -> 
 }
 
 /// Finds the complete file that contains `segment`. Returns the file's last segment number and its row.
-pub(crate) fn find_file_with_segment<R: Rows>(rows: &R, segment: u64) -> Option<(u64, SegmentRow)> {
+pub(crate) fn find_file_with_segment(rows: &dyn Rows, segment: u64) -> Option<(u64, SegmentRow)> {
     let own = rows::get(rows, &Key::Segment(segment)).map(|row| (segment, row));
     own.or_else(|| {
         read_segment_files(rows, segment, 1).pop().filter(|(_, row)| row.rewrite > 0 && row.first <= segment)
     })
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists up to `limit` complete segment files, starting at the segment number `from`. A rewritten file can hold
     /// several segments, so each file's row comes with the number of its last segment. Call it only on a shard.
     pub fn segment_files(&self, from: u64, limit: usize) -> Vec<(u64, SegmentRow)> {
-        read_segment_files(&self.rows, from, limit)
+        read_segment_files(self.rows(), from, limit)
     }
 
     /// Returns the first sequence of a room that a rewrite of a segment file must keep, or `u64::MAX` if the room no
     /// longer exists. Call it only on a shard.
     pub fn kept_from(&self, room: RoomId) -> u64 {
-        first_stored_sequence(&self.rows, room)
+        first_stored_sequence(self.rows(), room)
     }
 }

@@ -19,7 +19,6 @@ use crate::key::{ordinal, range_of_room};
 use crate::level::VALUE_WIPES_LEVEL;
 use crate::room::retention::min_nonzero;
 use crate::room::timeline;
-use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Minimum time between a deletion and the automatic wipe that removes the deleted bytes from disk. The delay lets one
@@ -31,7 +30,7 @@ const AUTO_WIPE_INTERVAL_MS: u64 = WIPE_DELAY_MAX.saturating_sub(AUTO_WIPE_DELAY
 
 /// Records that data is deleted at the log time `at_ms`, so that a wipe will later remove its bytes from disk. The time
 /// may be in the future.
-pub(crate) fn schedule_wipe_for_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms: u64) {
+pub(crate) fn schedule_wipe_for_deletion(step: &mut Step<'_>, at_ms: u64) {
     if step.has_wipes_level() {
         let at_ms = at_ms.max(step.now()).max(1);
         let wipes = step.group.wipes.get_or_insert_default();
@@ -41,7 +40,7 @@ pub(crate) fn schedule_wipe_for_deletion<R: Rows>(step: &mut Step<'_, R>, at_ms:
 
 /// Schedules the removal from disk of new messages that expire at the log time `expires_ms`. Does nothing for 0, which
 /// means that they never expire.
-pub(crate) fn schedule_wipe_for_expiry<R: Rows>(step: &mut Step<'_, R>, expires_ms: u64) {
+pub(crate) fn schedule_wipe_for_expiry(step: &mut Step<'_>, expires_ms: u64) {
     if expires_ms > 0 && step.has_wipes_level() {
         step.group.segment_expires_ms = min_nonzero(step.group.segment_expires_ms, expires_ms);
         schedule_wipe_for_deletion(step, expires_ms);
@@ -49,14 +48,14 @@ pub(crate) fn schedule_wipe_for_expiry<R: Rows>(step: &mut Step<'_, R>, expires_
 }
 
 /// Schedules the removal from disk of an invitation's wraps, which were just deleted.
-pub(crate) fn schedule_wipe_for_wraps<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn schedule_wipe_for_wraps(step: &mut Step<'_>) {
     step.group.wipes.get_or_insert_default().has_deleted_wraps = true;
     schedule_wipe_for_deletion(step, step.now());
 }
 
 /// Schedules a wipe if the shard is about to reach [`VALUE_WIPES_LEVEL`], because earlier wipes may have left deleted
 /// values of keys, locks and schedules on disk.
-pub(crate) fn schedule_wipe_for_upgrade<R: Rows>(step: &mut Step<'_, R>, level: u32) {
+pub(crate) fn schedule_wipe_for_upgrade(step: &mut Step<'_>, level: u32) {
     if step.group.feature_level < VALUE_WIPES_LEVEL && level >= VALUE_WIPES_LEVEL && has_had_room_state(&step.group) {
         schedule_wipe_for_deletion(step, step.now());
     }
@@ -68,7 +67,7 @@ fn has_had_room_state(group: &GroupRow) -> bool {
 
 /// Begins a wipe, which removes the bytes of deleted data from disk. Does nothing if no data was deleted since the last
 /// wipe began.
-pub(crate) fn begin_wipe_if_needed<R: Rows>(step: &mut Step<'_, R>) -> Result<CommandReply, Reject> {
+pub(crate) fn begin_wipe_if_needed(step: &mut Step<'_>) -> Result<CommandReply, Reject> {
     require_wipes_level(step)?;
     if step.group.wipes.is_some_and(|wipes| has_unwiped_deletion(&wipes, step.now())) {
         begin_next_wipe(step);
@@ -81,7 +80,7 @@ fn has_unwiped_deletion(wipes: &Wipes, now_ms: u64) -> bool {
 }
 
 /// Begins the next wipe, which removes the bytes of deleted data from disk, and returns its number.
-pub(super) fn begin_next_wipe<R: Rows>(step: &mut Step<'_, R>) -> u64 {
+pub(super) fn begin_next_wipe(step: &mut Step<'_>) -> u64 {
     if step.group.segment_bytes > 0 {
         timeline::complete_open_segment(step);
     }
@@ -100,10 +99,7 @@ pub(super) fn begin_next_wipe<R: Rows>(step: &mut Step<'_, R>) -> u64 {
 
 /// Records that the wipe with this number has removed the deleted bytes from all segment files. Also deletes the rows
 /// that hid the erased messages until then.
-pub(crate) fn finish_wipe<R: Rows>(
-    step: &mut Step<'_, R>,
-    WipeDone { number }: WipeDone,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn finish_wipe(step: &mut Step<'_>, WipeDone { number }: WipeDone) -> Result<CommandReply, Reject> {
     require_wipes_level(step)?;
     let wipes = step.group.wipes.unwrap_or_default();
     require(number <= wipes.asked, || invalid(format!("wipe {number} has not begun; the newest is {}", wipes.asked)))?;
@@ -114,7 +110,7 @@ pub(crate) fn finish_wipe<R: Rows>(
     Ok(done())
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the progress of the shard's wipes, which remove the bytes of deleted data from disk. Call it only on a
     /// shard.
     pub fn wipes(&self) -> Wipes {

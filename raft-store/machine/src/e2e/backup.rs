@@ -20,7 +20,7 @@ use crate::step::{CommandReply, Step, done};
 /// Maximum number of keys of earlier backups that one command deletes. Deleting all at once would stall the Raft group.
 const DELETE_BATCH_SIZE: usize = 1_000;
 
-pub(crate) fn begin_key_backup<R: Rows>(step: &mut Step<'_, R>, begin: BackupBegin) -> Result<CommandReply, Reject> {
+pub(crate) fn begin_key_backup(step: &mut Step<'_>, begin: BackupBegin) -> Result<CommandReply, Reject> {
     let signed = begin.backup.as_ref().ok_or_else(|| invalid("no backup"))?;
     let named: KeyBackup = signed.decode_unverified().map_err(invalid)?;
     let user: Handle = parse(&named.user)?;
@@ -39,7 +39,7 @@ pub(crate) fn begin_key_backup<R: Rows>(step: &mut Step<'_, R>, begin: BackupBeg
     Ok(done())
 }
 
-pub(crate) fn put_backed_up_keys<R: Rows>(step: &mut Step<'_, R>, put: BackupPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_backed_up_keys(step: &mut Step<'_>, put: BackupPut) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&put.user)?;
     require_at_most(put.keys.len(), DEVICES_PER_REQUEST_MAX, "keys of a backup")?;
     let keys: Vec<_> = put.keys.into_iter().map(validate_backed_up_key).collect::<Result<_, _>>()?;
@@ -85,7 +85,7 @@ fn version_mismatch(user: &Handle, found: u64, expected: u64) -> Reject {
 }
 
 /// Deletes a limited number of keys from the user's backups that are older than `version`.
-fn delete_old_keys<R: Rows>(rows: &mut R, user: &Handle, version: u64) {
+fn delete_old_keys(rows: &mut dyn Rows, user: &Handle, version: u64) {
     let (from, to) = key::range_of_backups(user.as_str(), 0, version);
     rows.scan(&from, &to, DELETE_BATCH_SIZE).iter().for_each(|(key, _)| rows.delete(key));
 }

@@ -29,7 +29,7 @@ pub(crate) fn parse_device(name: Option<&DeviceName>) -> Result<(Handle, DeviceI
 }
 
 /// Parses a device name into its user and device id. Fails unless the device is active.
-pub(crate) fn parse_live_device<R: Rows>(rows: &R, name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
+pub(crate) fn parse_live_device(rows: &dyn Rows, name: Option<&DeviceName>) -> Result<(Handle, DeviceId), Reject> {
     let (user, device) = parse_device(name)?;
     require(rows::exists(rows, &Key::Device(user.as_str(), device)), || {
         reject(ErrorCode::DeviceNotFound, format!("device {device} is not, or no longer, on the list of user {user}"))
@@ -37,10 +37,7 @@ pub(crate) fn parse_live_device<R: Rows>(rows: &R, name: Option<&DeviceName>) ->
     Ok((user, device))
 }
 
-pub(crate) fn publish_one_time_keys<R: Rows>(
-    step: &mut Step<'_, R>,
-    publish: KeysPublish,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn publish_one_time_keys(step: &mut Step<'_>, publish: KeysPublish) -> Result<CommandReply, Reject> {
     let (user, device) = parse_live_device(step.rows, publish.device.as_ref())?;
     let owner = (user.as_str(), device);
     let before: Option<KeyPoolRow> = rows::get(step.rows, &Key::KeyPool(owner.0, device));
@@ -110,7 +107,7 @@ pub(crate) fn needs_letters(pool: &KeyPoolRow, now_ms: u64) -> bool {
 }
 
 /// Returns the row keys of a device's one-time keys whose ids are not in `kept`.
-fn row_keys_of_unlisted_keys<R: Rows>(rows: &R, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
+fn row_keys_of_unlisted_keys(rows: &dyn Rows, (user, device): (&str, DeviceId), kept: &BTreeSet<u64>) -> Vec<Bytes> {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     let all = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, _)| key);
     all.filter(|key| !matches!(Key::parse(key), Some(Key::OneTimeKey(.., id)) if kept.contains(&id))).collect()
@@ -141,7 +138,7 @@ fn key_id_reused_error(id: u64) -> Reject {
     reject(ErrorCode::IdReused, message)
 }
 
-pub(crate) fn claim_one_time_keys<R: Rows>(step: &mut Step<'_, R>, claim: &KeysClaim) -> Result<CommandReply, Reject> {
+pub(crate) fn claim_one_time_keys(step: &mut Step<'_>, claim: &KeysClaim) -> Result<CommandReply, Reject> {
     require_at_most(claim.devices.len(), DEVICES_PER_REQUEST_MAX, "devices of a claim")?;
     let taker = claim.claimant.as_ref().map_or("", |claimant| &claimant.user);
     run_once_per_request(step, &claim.request_id, "KeysClaim", &claim.encode_to_vec(), |step| {
@@ -155,8 +152,8 @@ pub(crate) fn claim_one_time_keys<R: Rows>(step: &mut Step<'_, R>, claim: &KeysC
     })
 }
 
-fn pop_one_time_key<R: Rows>(
-    rows: &mut R,
+fn pop_one_time_key(
+    rows: &mut dyn Rows,
     (user, device): (&str, DeviceId),
     taker: &str,
     recoveries: u64,
@@ -204,7 +201,7 @@ fn count_claim(pool: &mut KeyPoolRow, taker: &str) {
 }
 
 /// Deletes the one-time keys and the key pool of a retired or revoked device.
-pub(crate) fn delete_key_pool<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
+pub(crate) fn delete_key_pool(rows: &mut dyn Rows, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));
     rows::delete(rows, &Key::KeyPool(user, device));

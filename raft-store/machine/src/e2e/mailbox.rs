@@ -27,7 +27,7 @@ use crate::step::{CommandReply, Step, done};
 /// product stays below 2^53, which JavaScript represents exactly.
 const SEQUENCES_PER_MS: u64 = 1_000;
 
-pub(crate) fn send_letters<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> Result<CommandReply, Reject> {
+pub(crate) fn send_letters(step: &mut Step<'_>, send: &MailSend) -> Result<CommandReply, Reject> {
     require_at_most(send.mail.len(), DEVICES_PER_REQUEST_MAX, "letters")?;
     send.mail
         .iter()
@@ -43,11 +43,7 @@ pub(crate) fn send_letters<R: Rows>(step: &mut Step<'_, R>, send: &MailSend) -> 
     })
 }
 
-fn store_letter<R: Rows>(
-    step: &mut Step<'_, R>,
-    from: Option<&DeviceName>,
-    mail: &OutgoingMail,
-) -> Result<(), ErrorCode> {
+fn store_letter(step: &mut Step<'_>, from: Option<&DeviceName>, mail: &OutgoingMail) -> Result<(), ErrorCode> {
     let (user, device) = parse_live_device(step.rows, mail.to.as_ref()).map_err(|_| ErrorCode::DeviceNotFound)?;
     let place = Key::Mailbox(user.as_str(), device);
     let mut mailbox: MailboxRow = rows::get(step.rows, &place).unwrap_or_default();
@@ -74,7 +70,7 @@ fn store_letter<R: Rows>(
 }
 
 /// Returns an upper bound of the sequences that a restore or a rollback may have lost.
-fn highest_lost_sequence<R: Rows>(step: &Step<'_, R>) -> u64 {
+fn highest_lost_sequence(step: &Step<'_>) -> u64 {
     let restore_ms = recovery::last_restore_ms(&step.group);
     // A millisecond counts only once here, so that the next restore jumps further even if log time was ahead.
     let elapsed_ms =
@@ -82,7 +78,7 @@ fn highest_lost_sequence<R: Rows>(step: &Step<'_, R>) -> u64 {
     restore_ms.saturating_mul(SEQUENCES_PER_MS).saturating_add(elapsed_ms)
 }
 
-pub(crate) fn delete_taken_letters<R: Rows>(step: &mut Step<'_, R>, taken: &MailTaken) -> Result<CommandReply, Reject> {
+pub(crate) fn delete_taken_letters(step: &mut Step<'_>, taken: &MailTaken) -> Result<CommandReply, Reject> {
     let (user, device) = parse_live_device(step.rows, taken.device.as_ref())?;
     let place = Key::Mailbox(user.as_str(), device);
     let Some(mut mailbox) = rows::get::<MailboxRow>(step.rows, &place) else { return Ok(done()) };
@@ -100,7 +96,7 @@ pub(crate) fn delete_taken_letters<R: Rows>(step: &mut Step<'_, R>, taken: &Mail
 }
 
 /// Returns the sequence of the last key message (letter) that a device has removed from its mailbox.
-pub(crate) fn last_taken_sequence<R: Rows>(rows: &R, user: &str, device: DeviceId) -> u64 {
+pub(crate) fn last_taken_sequence(rows: &dyn Rows, user: &str, device: DeviceId) -> u64 {
     last_taken_sequence_in(&rows::get(rows, &Key::Mailbox(user, device)).unwrap_or_default())
 }
 
@@ -109,7 +105,7 @@ fn last_taken_sequence_in(mailbox: &MailboxRow) -> u64 {
 }
 
 /// Deletes the mailbox of a retired or revoked device, with all key messages (letters) in it.
-pub(crate) fn delete_mailbox<R: Rows>(rows: &mut R, user: &str, device: DeviceId) {
+pub(crate) fn delete_mailbox(rows: &mut dyn Rows, user: &str, device: DeviceId) {
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
     rows.scan(&from, &to, usize::MAX).iter().for_each(|(key, _)| rows.delete(key));
     rows::delete(rows, &Key::Mailbox(user, device));

@@ -9,15 +9,15 @@ use crate::room::spans::{clip, deleted_span_at, end_sequence};
 use crate::rows::{self, Rows};
 
 /// Checks the files of a room against its `spans`. Returns the number of their rows of all three kinds.
-pub(super) fn check_room_files<R: Rows>(
-    rows: &R,
+pub(super) fn check_room_files(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     spans: &[SpanRow],
 ) -> std::result::Result<u64, String> {
     let parts: Vec<_> =
         spans.iter().filter(|span| span.upload != 0).filter_map(|it| clip(it, room.floor..u64::MAX)).collect();
     let mut files = Vec::new();
-    check_each_row::<_, FileRow>(rows, &[&[ordinal::FILE], &id.0[..]].concat(), |key, file| {
+    check_each_row::<FileRow>(rows, &[&[ordinal::FILE], &id.0[..]].concat(), |key, file| {
         let Key::File(_, upload) = key else { return Ok(()) };
         let own: Vec<_> = parts.iter().filter(|span| span.upload == upload).collect();
         check_file(rows, (id, room), (upload, &file), &own)?;
@@ -34,8 +34,8 @@ pub(super) fn check_room_files<R: Rows>(
     Ok(files.iter().map(|file| 1 + u64::from(file.message_sequence != 0) + u64::from(file.due_ms != 0)).sum())
 }
 
-fn check_file<R: Rows>(
-    rows: &R,
+fn check_file(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     (upload, file): (u64, &FileRow),
     parts: &[&SpanRow],

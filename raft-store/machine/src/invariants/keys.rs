@@ -9,19 +9,19 @@ use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> Result {
     let (mut keys, mut letters) = (0, 0);
-    check_each_row::<_, KeyPoolRow>(rows, &[ordinal::KEY_POOL], |key, pool| {
+    check_each_row::<KeyPoolRow>(rows, &[ordinal::KEY_POOL], |key, pool| {
         let Key::KeyPool(user, device) = key else { return Ok(()) };
         keys += u64::from(pool.available);
         check_key_pool(rows, user, device, &pool)
     })?;
-    check_each_row::<_, MailboxRow>(rows, &[ordinal::MAILBOX], |key, mailbox| {
+    check_each_row::<MailboxRow>(rows, &[ordinal::MAILBOX], |key, mailbox| {
         let Key::Mailbox(user, device) = key else { return Ok(()) };
         letters += u64::from(mailbox.letters);
         check_mailbox(rows, user, device, &mailbox)
     })?;
-    check_each_row::<_, KeyBackupRow>(rows, &[ordinal::KEY_BACKUP], |key, backup| {
+    check_each_row::<KeyBackupRow>(rows, &[ordinal::KEY_BACKUP], |key, backup| {
         let Key::KeyBackup(user) = key else { return Ok(()) };
         check_key_backup(rows, user, &backup)
     })?;
@@ -31,7 +31,7 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> Result {
 
 /// Checks that a pool of one-time keys belongs to an active device, that its count is right, and that no key id exceeds
 /// its highest id.
-fn check_key_pool<R: Rows>(rows: &R, user: &str, device: DeviceId, pool: &KeyPoolRow) -> Result {
+fn check_key_pool(rows: &dyn Rows, user: &str, device: DeviceId, pool: &KeyPoolRow) -> Result {
     ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
     let (from, to) = key::range_of_device(ordinal::ONE_TIME_KEY, user, device);
     let found = rows.scan(&from, &to, usize::MAX);
@@ -49,7 +49,7 @@ fn check_key_pool<R: Rows>(rows: &R, user: &str, device: DeviceId, pool: &KeyPoo
 }
 
 /// Checks that a key backup's count of keys is right, and that no key belongs to a later version of the backup.
-fn check_key_backup<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Result {
+fn check_key_backup(rows: &dyn Rows, user: &str, backup: &KeyBackupRow) -> Result {
     let found = |from, to| {
         let (from, to) = key::range_of_backups(user, from, to);
         rows.scan(&from, &to, usize::MAX).len()
@@ -62,7 +62,7 @@ fn check_key_backup<R: Rows>(rows: &R, user: &str, backup: &KeyBackupRow) -> Res
 
 /// Checks that a mailbox belongs to an active device, that its counts are right, and that its letters end at its last
 /// sequence. Only a restore may leave a gap in the sequences.
-fn check_mailbox<R: Rows>(rows: &R, user: &str, device: DeviceId, mailbox: &MailboxRow) -> Result {
+fn check_mailbox(rows: &dyn Rows, user: &str, device: DeviceId, mailbox: &MailboxRow) -> Result {
     ensure(rows::exists(rows, &Key::Device(user, device)), || "its device is not live".into())?;
     let (from, to) = key::range_of_device(ordinal::LETTER, user, device);
     let letters = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode::<Mail>(&key, value));

@@ -43,8 +43,8 @@ use crate::state;
 
 pub(crate) type Result = std::result::Result<(), String>;
 
-pub(crate) fn check_all_invariants<R: Rows>(machine: &Machine<R>) -> Result {
-    let rows = &machine.rows;
+pub(crate) fn check_all_invariants(machine: &Machine) -> Result {
+    let rows = machine.rows();
     check_rows_belong_to_group(machine)?;
     check_room_count(machine)?;
     check_active_admin_exists(rows)?;
@@ -58,16 +58,16 @@ pub(crate) fn check_all_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     certificate::check_invariants(rows)?;
     oldest_client::check_invariants(rows)?;
     quota::check_invariants(rows)?;
-    check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
+    check_each_row::<RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
         Key::Room(id) => check_room(rows, id, &room),
         _ => Ok(()),
     })?;
-    check_each_row::<_, ProducerRow>(rows, &[ordinal::PRODUCER], |key, row| check_producer(rows, key, &row))?;
+    check_each_row::<ProducerRow>(rows, &[ordinal::PRODUCER], |key, row| check_producer(rows, key, &row))?;
     check_producer_counts(rows)?;
     check_answers_have_producers(rows)?;
     check_deadlines_have_producers(rows)?;
     ids::check_invariants(machine)?;
-    check_each_row::<_, DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| {
+    check_each_row::<DeviceListRow>(rows, &[ordinal::DEVICE_LIST], |key, row| {
         check_devices_match_list(rows, key, &row)
     })?;
     consumer::check_invariants(machine)?;
@@ -84,8 +84,8 @@ pub(crate) fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result {
 }
 
 /// Checks each row whose key starts with `prefix`.
-pub(crate) fn check_each_row<R: Rows, M: Message + Default>(
-    rows: &R,
+pub(crate) fn check_each_row<M: Message + Default>(
+    rows: &dyn Rows,
     prefix: &[u8],
     mut check: impl FnMut(Key<'_>, M) -> Result,
 ) -> Result {
@@ -98,12 +98,12 @@ pub(crate) fn check_each_row<R: Rows, M: Message + Default>(
     Ok(())
 }
 
-pub(crate) fn count_rows<R: Rows>(rows: &R, prefix: &[u8]) -> u64 {
+pub(crate) fn count_rows(rows: &dyn Rows, prefix: &[u8]) -> u64 {
     let (from, to) = key::range_of(prefix);
     rows.scan(&from, &to, usize::MAX).len() as u64
 }
 
-fn check_rows_belong_to_group<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_rows_belong_to_group(machine: &Machine) -> Result {
     for (bytes, _) in machine.rows.scan(&[], &[u8::MAX], usize::MAX) {
         let key = Key::parse(&bytes).ok_or_else(|| format!("key {bytes:?} does not parse"))?;
         let is_shard_key = (ordinal::ROOM..ordinal::ROOT).contains(&key.ordinal());
@@ -114,16 +114,16 @@ fn check_rows_belong_to_group<R: Rows>(machine: &Machine<R>) -> Result {
     Ok(())
 }
 
-fn check_room_count<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_room_count(machine: &Machine) -> Result {
     let kind = if machine.group.is_meta() { ordinal::DIRECTORY } else { ordinal::ROOM };
-    let (found, counted) = (count_rows(&machine.rows, &[kind]), machine.room_count());
+    let (found, counted) = (count_rows(machine.rows(), &[kind]), machine.room_count());
     ensure(found == counted, || format!("{found} rooms, but the group counts {counted}"))
 }
 
 /// Checks that a cluster that has admins has at least one active admin.
-fn check_active_admin_exists<R: Rows>(rows: &R) -> Result {
+fn check_active_admin_exists(rows: &dyn Rows) -> Result {
     let (mut admins, mut active) = (0, 0);
-    check_each_row::<_, UserRow>(rows, &[ordinal::USER], |key, row| {
+    check_each_row::<UserRow>(rows, &[ordinal::USER], |key, row| {
         let user = row.user.ok_or("no user")?;
         ensure(key == Key::User(&user.handle), || format!("it holds {:?}", user.handle))?;
         admins += u64::from(user.role() == UserRole::Admin);
@@ -135,7 +135,7 @@ fn check_active_admin_exists<R: Rows>(rows: &R) -> Result {
 
 /// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, and a replaced
 /// node and its replacement refer to each other. Each spare identity is unused and belongs to one node.
-fn check_node_registry<R: Rows>(rows: &R) -> Result {
+fn check_node_registry(rows: &dyn Rows) -> Result {
     let nodes = node::read_all_nodes(rows);
     let by_id = |id: u64| nodes.iter().find(|row| row.node.as_ref().is_some_and(|node| node.node_id == id));
     let mut names = BTreeSet::new();
@@ -165,8 +165,8 @@ fn check_node_registry<R: Rows>(rows: &R) -> Result {
     ensure(nodes.is_empty() || may_lead, || "no node may lead".into())
 }
 
-fn check_subjects_match_directory<R: Rows>(rows: &R) -> Result {
-    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
+fn check_subjects_match_directory(rows: &dyn Rows) -> Result {
+    check_each_row::<DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
         let Key::Directory(room) = key else { return Ok(()) };
         row.subject.parse::<Subject>().map_err(|error| error.to_string())?;
         let subject: Option<SubjectRow> = rows::get(rows, &Key::Subject(&row.subject));
@@ -178,9 +178,9 @@ fn check_subjects_match_directory<R: Rows>(rows: &R) -> Result {
     ensure(rooms == subjects, || format!("{rooms} rooms in the directory, but {subjects} subjects"))
 }
 
-fn check_pending_rooms_are_inactive<R: Rows>(rows: &R) -> Result {
+fn check_pending_rooms_are_inactive(rows: &dyn Rows) -> Result {
     let mut inactive = 0;
-    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
+    check_each_row::<DirectoryRow>(rows, &[ordinal::DIRECTORY], |key, row| {
         let Key::Directory(room) = key else { return Ok(()) };
         inactive += u64::from(!row.active);
         let is_pending = rows::exists(rows, &Key::PendingRoom(room));
@@ -190,8 +190,8 @@ fn check_pending_rooms_are_inactive<R: Rows>(rows: &R) -> Result {
     ensure(pending == inactive, || format!("{pending} rooms are pending, but {inactive} are inactive"))
 }
 
-fn check_remembered_answers_expire<R: Rows>(rows: &R) -> Result {
-    check_each_row::<_, RequestRow>(rows, &[ordinal::REQUEST], |key, row| {
+fn check_remembered_answers_expire(rows: &dyn Rows) -> Result {
+    check_each_row::<RequestRow>(rows, &[ordinal::REQUEST], |key, row| {
         let Key::Request(id) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::RequestExpiry(request::answer_expiry_ms(row.at_ms), id)), || {
             "no deadline".into()
@@ -201,7 +201,7 @@ fn check_remembered_answers_expire<R: Rows>(rows: &R) -> Result {
     ensure(answers == deadlines, || format!("{answers} remembered answers, but {deadlines} deadlines"))
 }
 
-fn check_audit_chain<R: Rows>(machine: &Machine<R>) -> Result {
+fn check_audit_chain(machine: &Machine) -> Result {
     let group = machine.group_row();
     let head = (group.audit_entries, &group.audit_hash[..]);
     audit::check_chain(&machine.audit(0, usize::MAX), head)
@@ -209,9 +209,9 @@ fn check_audit_chain<R: Rows>(machine: &Machine<R>) -> Result {
 
 /// Checks that the grants of each user and role are sorted and not empty. In the cluster's metadata group, a user's
 /// access row must also agree with the user's own row.
-fn check_access_rows<R: Rows>(rows: &R) -> Result {
+fn check_access_rows(rows: &dyn Rows) -> Result {
     for kind in [ordinal::ACCESS, ordinal::ACCESS_COPY] {
-        check_each_row::<_, AccessRow>(rows, &[kind], |key, row| {
+        check_each_row::<AccessRow>(rows, &[kind], |key, row| {
             let (Key::Access(name) | Key::AccessCopy(name)) = key else { return Ok(()) };
             let principal: Principal = name.parse().map_err(|error| format!("{error}"))?;
             ensure(grant::is_canonical(&row.grants), || format!("{:?}", row.grants))?;
@@ -226,9 +226,9 @@ fn check_access_rows<R: Rows>(rows: &R) -> Result {
     ensure(waits.iter().all(|(key, _)| known(key)), || "access waits that was never changed".into())
 }
 
-fn check_room<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_room(rows: &dyn Rows, room: RoomId, row: &RoomRow) -> Result {
     let (mut members, mut admins) = (0, 0);
-    check_each_row::<_, MemberRow>(rows, &[&[ordinal::MEMBER], &room.0[..]].concat(), |key, member| {
+    check_each_row::<MemberRow>(rows, &[&[ordinal::MEMBER], &room.0[..]].concat(), |key, member| {
         let Key::Member(_, user) = key else { return Ok(()) };
         user.parse::<Handle>().map_err(|error| error.to_string())?;
         members += 1;
@@ -250,15 +250,15 @@ fn check_room<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
 
 /// Checks a room's epoch, which counts its generations of encryption keys. It must equal the number of recorded changes
 /// that started a new generation.
-fn check_epoch_count<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_epoch_count(rows: &dyn Rows, room: RoomId, row: &RoomRow) -> Result {
     let (mut begun, mut last) = (0, (0, 0));
-    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {
+    check_each_row::<RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |_, roster| {
         let event = roster.entry.and_then(|entry| entry.event).ok_or("no event")?;
         let event: RosterEvent = event.decode_unverified().map_err(|error| error.to_string())?;
         begun += u64::from(matches!(event.op(), RosterOp::Remove | RosterOp::Leave | RosterOp::Policy));
         Ok(())
     })?;
-    check_each_row::<_, EpochBump>(rows, &[&[ordinal::EPOCH_BUMP], &room.0[..]].concat(), |key, bump| {
+    check_each_row::<EpochBump>(rows, &[&[ordinal::EPOCH_BUMP], &room.0[..]].concat(), |key, bump| {
         begun += 1;
         ensure(key == Key::EpochBump(room, bump.epoch), || format!("it is of epoch {}", bump.epoch))?;
         let now = (bump.epoch, bump.from_sequence);
@@ -269,9 +269,9 @@ fn check_epoch_count<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
     ensure(begun == row.epoch, || format!("{begun} epochs have begun, it is epoch {}", row.epoch))
 }
 
-fn check_roster_chain<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result {
+fn check_roster_chain(rows: &dyn Rows, room: RoomId, row: &RoomRow) -> Result {
     let (mut next_height, mut previous, mut newest) = (0, Vec::new(), None);
-    check_each_row::<_, RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |key, roster| {
+    check_each_row::<RosterRow>(rows, &[&[ordinal::ROSTER], &room.0[..]].concat(), |key, roster| {
         let Key::Roster(_, height) = key else { return Ok(()) };
         let entry = roster.entry.ok_or("no entry")?;
         let event = entry.event.ok_or("no event")?;
@@ -289,7 +289,7 @@ fn check_roster_chain<R: Rows>(rows: &R, room: RoomId, row: &RoomRow) -> Result 
     ensure(newest < Some(row.next_sequence), || "next sequence is not above the roster's".into())
 }
 
-fn check_pending_removals<R: Rows>(rows: &R) -> Result {
+fn check_pending_removals(rows: &dyn Rows) -> Result {
     let (from, to) = key::range_of_kind(ordinal::PENDING_REMOVAL);
     for (bytes, _) in rows.scan(&from, &to, usize::MAX) {
         let Some(Key::PendingRemoval(id)) = Key::parse(&bytes) else { continue };
@@ -299,7 +299,7 @@ fn check_pending_removals<R: Rows>(rows: &R) -> Result {
     Ok(())
 }
 
-fn check_producer<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Result {
+fn check_producer(rows: &dyn Rows, key: Key<'_>, row: &ProducerRow) -> Result {
     let Key::Producer(room, id) = key else { return Ok(()) };
     let (runs, digests) = answers::read_all_answers(rows, room, id);
     let room: RoomRow = rows::get(rows, &Key::Room(room)).ok_or("its room is not there")?;
@@ -324,9 +324,9 @@ fn check_producer<R: Rows>(rows: &R, key: Key<'_>, row: &ProducerRow) -> Result 
     ensure(digests.len() as u64 >= 4 * window, || format!("{} bytes of digests", digests.len()))
 }
 
-fn check_producer_counts<R: Rows>(rows: &R) -> Result {
+fn check_producer_counts(rows: &dyn Rows) -> Result {
     let mut counted = 0;
-    check_each_row::<_, ProducerCountRow>(rows, &[ordinal::PRODUCER_COUNT], |key, row| {
+    check_each_row::<ProducerCountRow>(rows, &[ordinal::PRODUCER_COUNT], |key, row| {
         let Key::ProducerCount(room, user) = key else { return Ok(()) };
         let (from, to) = key::range_of(&[&[ordinal::PRODUCER], &room.0[..]].concat());
         let producers = rows.scan(&from, &to, usize::MAX).into_iter();
@@ -340,14 +340,14 @@ fn check_producer_counts<R: Rows>(rows: &R) -> Result {
     ensure(producers == counted, || format!("{producers} producers, {counted} counted"))
 }
 
-fn check_answers_have_producers<R: Rows>(rows: &R) -> Result {
-    check_each_row::<_, AnswersRow>(rows, &[ordinal::ANSWERS], |key, _| {
+fn check_answers_have_producers(rows: &dyn Rows) -> Result {
+    check_each_row::<AnswersRow>(rows, &[ordinal::ANSWERS], |key, _| {
         let Key::Answers(room, producer, _) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::Producer(room, producer)), || "its producer is not there".into())
     })
 }
 
-fn check_deadlines_have_producers<R: Rows>(rows: &R) -> Result {
+fn check_deadlines_have_producers(rows: &dyn Rows) -> Result {
     let (from, to) = key::range_of_kind(ordinal::PRODUCER_EXPIRY);
     let deadlines = rows.scan(&from, &to, usize::MAX);
     for (bytes, _) in &deadlines {
@@ -360,7 +360,7 @@ fn check_deadlines_have_producers<R: Rows>(rows: &R) -> Result {
     ensure(producers == deadlines.len() as u64, || format!("{producers} producers, {} deadlines", deadlines.len()))
 }
 
-fn check_devices_match_list<R: Rows>(rows: &R, key: Key<'_>, row: &DeviceListRow) -> Result {
+fn check_devices_match_list(rows: &dyn Rows, key: Key<'_>, row: &DeviceListRow) -> Result {
     let Key::DeviceList(user) = key else { return Ok(()) };
     let list = match &row.device_list {
         Some(signed) => {

@@ -14,12 +14,12 @@ use crate::room::retention::{counted_bytes, counted_entries, is_sealed, retentio
 use crate::room::spans::{bytes_below, end_sequence, entry_sizes};
 use crate::rows::{self, Rows};
 
-pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
-    let rows = &machine.rows;
+pub(crate) fn check_invariants(machine: &Machine) -> Result {
+    let rows = machine.rows();
     let group: GroupRow = rows::get(rows, &Key::Group).unwrap_or_default();
     let (mut live, mut spans, mut due) = (BTreeMap::new(), 0, 0);
     let mut files = 0;
-    check_each_row::<_, RoomRow>(rows, &[ordinal::ROOM], |key, room| {
+    check_each_row::<RoomRow>(rows, &[ordinal::ROOM], |key, room| {
         let Key::Room(id) = key else { return Ok(()) };
         let all = read_room_spans(rows, id, &room)?;
         spans += all.len() - usize::from(room.oldest.is_some()) - usize::from(room.newest.is_some());
@@ -45,10 +45,10 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     check_live_entry_counts(rows, &group, live)
 }
 
-fn check_erased_messages_await_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Result {
+fn check_erased_messages_await_wipe(rows: &dyn Rows, group: &GroupRow) -> Result {
     let Wipes { asked, done, erasing, .. } = group.wipes.unwrap_or_default();
     ensure(done <= asked, || format!("wipe {done} is done, but only {asked} have begun"))?;
-    check_each_row::<_, ErasingRow>(rows, &[ordinal::ERASING], |_, ErasingRow { wipe }| {
+    check_each_row::<ErasingRow>(rows, &[ordinal::ERASING], |_, ErasingRow { wipe }| {
         ensure(done < wipe && wipe <= asked, || format!("waits for wipe {wipe}; {done} of {asked} are done"))
     })?;
     let found = count_rows(rows, &[ordinal::ERASING]);
@@ -56,9 +56,9 @@ fn check_erased_messages_await_wipe<R: Rows>(rows: &R, group: &GroupRow) -> Resu
 }
 
 /// Reads all spans of a room in ascending order. A span is a range of consecutive entries in one segment file.
-fn read_room_spans<R: Rows>(rows: &R, id: RoomId, room: &RoomRow) -> std::result::Result<Vec<SpanRow>, String> {
+fn read_room_spans(rows: &dyn Rows, id: RoomId, room: &RoomRow) -> std::result::Result<Vec<SpanRow>, String> {
     let mut spans: Vec<SpanRow> = room.oldest.iter().cloned().collect();
-    check_each_row::<_, SpanRow>(rows, &[&[ordinal::SPAN], &id.0[..]].concat(), |key, span| {
+    check_each_row::<SpanRow>(rows, &[&[ordinal::SPAN], &id.0[..]].concat(), |key, span| {
         let is_its_own = matches!(key, Key::Span(_, first) if first == span.first_sequence);
         ensure(is_its_own && room.oldest.is_some(), || "a span in another place, or before the oldest".into())?;
         spans.push(span);
@@ -134,13 +134,13 @@ fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64)
     ensure(due_ms > 0 && due_ms <= expires_ms, || format!("due at {due_ms}, but entries expire at {expires_ms}"))
 }
 
-fn check_live_entry_counts<R: Rows>(rows: &R, group: &GroupRow, mut live: BTreeMap<u64, u64>) -> Result {
+fn check_live_entry_counts(rows: &dyn Rows, group: &GroupRow, mut live: BTreeMap<u64, u64>) -> Result {
     let in_open = live.remove(&group.segment).unwrap_or(0);
     ensure(in_open == group.segment_live, || {
         format!("{in_open} entries live in the open segment, counted {}", group.segment_live)
     })?;
     let mut next = 0;
-    check_each_row::<_, SegmentRow>(rows, &[ordinal::SEGMENT], |key, row| {
+    check_each_row::<SegmentRow>(rows, &[ordinal::SEGMENT], |key, row| {
         let Key::Segment(segment) = key else { return Ok(()) };
         ensure(segment < group.segment, || format!("complete, but {} is the open one", group.segment))?;
         ensure(row.hash.is_empty() || row.hash.len() == 32, || format!("a hash of {} bytes", row.hash.len()))?;

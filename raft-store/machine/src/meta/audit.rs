@@ -20,7 +20,7 @@ use unibus_trust::decode_certificate;
 use crate::key::Key;
 use crate::meta::key_end;
 use crate::meta::user::LOCAL_ACTOR;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step};
 
 /// Maximum number of characters in each text field of an audit entry. A rejected command can contain text of any
@@ -237,7 +237,7 @@ fn status_name(status: UserStatus) -> &'static str {
 }
 
 /// Appends an entry to the audit log. Deletes the oldest entry if there are more than [`AUDIT_ENTRIES_MAX`].
-pub(crate) fn append_entry<R: Rows>(step: &mut Step<'_, R>, audit_line: AuditLine<'_>, answer: &CommandReply) {
+pub(crate) fn append_entry(step: &mut Step<'_>, audit_line: AuditLine<'_>, answer: &CommandReply) {
     let short = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
     let sequence = step.group.audit_entries + 1;
     let entry = AuditEntry {

@@ -34,16 +34,16 @@ use crate::step::{CommandReply, Step, done};
 /// takes about 1.5 KiB.
 const CERTIFICATES_PER_KEY_BYTES_MAX: usize = 512 << 10;
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the cluster's root of trust, if it has one. Call it only on the cluster's metadata group.
     pub fn root(&self) -> Option<ClusterRoot> {
-        read_root(&self.rows)
+        read_root(self.rows())
     }
 
     /// Returns the certificate paths from a user key to a root, except void ones. `key` and `root` are fingerprints.
     /// Call it only on the cluster's metadata group.
     pub fn certificates(&self, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
-        read_certificate_paths(&self.rows, key, root)
+        read_certificate_paths(self.rows(), key, root)
     }
 
     /// Returns the paths that vouch for a room's `creation`: the room's own, or its creator's if those give more. Call
@@ -52,7 +52,7 @@ impl<R: Rows> Machine<R> {
         let (Some(event), Some(actor)) = (&creation.event, &creation.actor) else { return Vec::new() };
         let own = self.certificates(event.payload_hash(), root);
         let entitles = own.iter().filter_map(stated_rights).any(|rights| !rights.creates.is_empty());
-        if entitles || read_end(&self.rows, root, signer_ids(actor)[1]).is_some() {
+        if entitles || read_end(self.rows(), root, signer_ids(actor)[1]).is_some() {
             return own;
         }
         Some(self.certificates(sha256(&actor.user_key), root)).filter(|paths| !paths.is_empty()).unwrap_or(own)
@@ -61,7 +61,7 @@ impl<R: Rows> Machine<R> {
     /// Returns whether the room of `subject` would lose a certificate or its creator's right if `keys` ended. Call it
     /// only on the cluster's metadata group.
     pub fn room_depends_on(&self, subject: &Subject, creation: &RosterEntry, keys: &[KeyId]) -> bool {
-        let (Some(root), Some(event), Some(actor)) = (root_fingerprint(&self.rows), &creation.event, &creation.actor)
+        let (Some(root), Some(event), Some(actor)) = (root_fingerprint(self.rows()), &creation.event, &creation.actor)
         else {
             return false;
         };
@@ -77,7 +77,7 @@ impl<R: Rows> Machine<R> {
     /// Returns up to `limit` fingerprints of keys and rooms that follow `after`, each with its paths to the cluster's
     /// root. Call it only on the cluster's metadata group.
     pub fn certificates_page(&self, after: Option<[u8; 32]>, limit: usize) -> Vec<([u8; 32], Vec<CertificatePath>)> {
-        let Some(root) = root_fingerprint(&self.rows) else { return Vec::new() };
+        let Some(root) = root_fingerprint(self.rows()) else { return Vec::new() };
         let (first, to) = key::range_of_kind(ordinal::CERTIFICATES);
         let from = after.map_or(first, |key| key::after(&Key::Certificates(key, [u8::MAX; 32])));
         let mut keys = Vec::new();
@@ -93,7 +93,7 @@ impl<R: Rows> Machine<R> {
     /// Refuses a new room if its creator has lost a right that a certificate still states for this subject. Call it
     /// only on the cluster's metadata group.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
-        check_creator_entitlement(&self.rows, creator, subject)
+        check_creator_entitlement(self.rows(), creator, subject)
     }
 
     /// Returns the unsigned certificate that an active user still needs for their current key and rights. Returns
@@ -102,7 +102,7 @@ impl<R: Rows> Machine<R> {
         let root = self.root().filter(|_| user.status() == UserStatus::Active)?.fingerprint;
         let key = sha256(&user.user_key);
         let held: Vec<_> = self.certificates(key, root[..].try_into().ok()?).iter().filter_map(stated_rights).collect();
-        let Certified { is_admin, mut creates, .. } = current_rights(&self.rows, user)?;
+        let Certified { is_admin, mut creates, .. } = current_rights(self.rows(), user)?;
         creates.retain(|filter| !is_admin && !held.iter().any(|held| held.covers(filter)));
         let has_role = held.iter().any(|held| held.user.as_str() == user.handle && (held.is_admin || !is_admin));
         (!has_role || !creates.is_empty()).then(|| UserCertificate {
@@ -116,30 +116,30 @@ impl<R: Rows> Machine<R> {
     }
 }
 
-fn read_root<R: Rows>(rows: &R) -> Option<ClusterRoot> {
+fn read_root(rows: &dyn Rows) -> Option<ClusterRoot> {
     rows::get(rows, &Key::Root)
 }
 
-pub(crate) fn root_fingerprint<R: Rows>(rows: &R) -> Option<[u8; 32]> {
+pub(crate) fn root_fingerprint(rows: &dyn Rows) -> Option<[u8; 32]> {
     read_root(rows)?.fingerprint[..].try_into().ok()
 }
 
 /// Reads the paths of a key that are not void.
-fn read_certificate_paths<R: Rows>(rows: &R, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
+fn read_certificate_paths(rows: &dyn Rows, key: [u8; 32], root: [u8; 32]) -> Vec<CertificatePath> {
     let mut paths = rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths;
     paths.retain(|path| !is_void(path, |id| read_end(rows, root, id)));
     paths
 }
 
 /// Returns whether a certificate of a user's key states a right that the user no longer has.
-pub(crate) fn states_lost_right<R: Rows>(rows: &R, user: &User, root: [u8; 32]) -> bool {
+pub(crate) fn states_lost_right(rows: &dyn Rows, user: &User, root: [u8; 32]) -> bool {
     let Some(current) = current_rights(rows, user) else { return false };
     let paths = read_certificate_paths(rows, sha256(&user.user_key), root);
     paths.iter().filter_map(stated_rights).any(|stated| !current.includes(&stated))
 }
 
 /// Returns a key's certificate paths, grouped by the fingerprint of their root. A cluster may have had several roots.
-fn read_paths_by_root<R: Rows>(rows: &R, key: [u8; 32]) -> Vec<([u8; 32], Vec<CertificatePath>)> {
+fn read_paths_by_root(rows: &dyn Rows, key: [u8; 32]) -> Vec<([u8; 32], Vec<CertificatePath>)> {
     let (from, to) = key::range_of(&[&[ordinal::CERTIFICATES], &key[..]].concat());
     let found = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(place, value)| {
         let Some(Key::Certificates(_, root)) = Key::parse(&place) else { return None };
@@ -155,14 +155,14 @@ fn stated_rights(path: &CertificatePath) -> Option<Certified> {
 
 /// Returns the rights that a certificate may currently state for a user, based on the user's role and personal grants.
 /// Grants to roles do not count.
-fn current_rights<R: Rows>(rows: &R, user: &User) -> Option<Certified> {
+fn current_rights(rows: &dyn Rows, user: &User) -> Option<Certified> {
     let mut grants = access::read_access_row(rows, true, &user.handle).grants;
     grants.retain(|grant| grant.rights.contains(&Right::Create.into()));
     let creates = grants.iter().filter_map(|grant| grant.filter.parse().ok()).collect();
     Some(Certified::new(user.handle.parse().ok()?, user.role() == UserRole::Admin, creates))
 }
 
-pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &CertificatePut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_certificate(step: &mut Step<'_>, put: &CertificatePut) -> Result<CommandReply, Reject> {
     run_audited_once(step, put, |step| {
         let link = put.link.clone().unwrap_or_default();
         let issuer = require_admin_issuer(step.rows, &put.actor, link.issuer.as_ref())?;
@@ -196,8 +196,8 @@ pub(crate) fn put_certificate<R: Rows>(step: &mut Step<'_, R>, put: &Certificate
 }
 
 /// Checks that `actor` is an active admin whose user key is that of `issuer`, and returns the key's fingerprint.
-pub(crate) fn require_admin_issuer<R: Rows>(
-    rows: &R,
+pub(crate) fn require_admin_issuer(
+    rows: &dyn Rows,
     actor: &str,
     issuer: Option<&ActorProof>,
 ) -> Result<[u8; 32], Reject> {
@@ -212,7 +212,7 @@ pub(crate) fn require_admin_issuer<R: Rows>(
 /// Checks that `named`, the root of trust that a certificate names, is the cluster's root. A certificate that sets a
 /// new root passes the old one as `replaced`. It is also accepted if that is the cluster's root, or if the cluster has
 /// none.
-pub(crate) fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
+pub(crate) fn check_root(rows: &dyn Rows, named: [u8; 32], replaced: Option<&[u8]>) -> Result<(), Reject> {
     let Some(ClusterRoot { user, fingerprint, .. }) = read_root(rows) else {
         return require(replaced.is_some(), || {
             let message = "certificate: the cluster has no root; an admin must run: unibusctl trust init";
@@ -231,8 +231,8 @@ pub(crate) fn check_root<R: Rows>(rows: &R, named: [u8; 32], replaced: Option<&[
 }
 
 /// Returns the links of the shortest path that certifies the key of `name` as an admin, and avoids the `ending` keys.
-pub(crate) fn find_admin_path<R: Rows>(
-    rows: &R,
+pub(crate) fn find_admin_path(
+    rows: &dyn Rows,
     name: &str,
     key: [u8; 32],
     root: [u8; 32],
@@ -252,8 +252,8 @@ pub(crate) fn find_admin_path<R: Rows>(
 }
 
 /// Returns the links that follow a new certificate from the issuer `name`. There are none if the issuer is the root.
-fn find_issuer_chain<R: Rows>(
-    rows: &R,
+fn find_issuer_chain(
+    rows: &dyn Rows,
     name: &str,
     key: [u8; 32],
     root: [u8; 32],
@@ -276,7 +276,7 @@ fn find_issuer_chain<R: Rows>(
 /// Returns whether a certificate is for exactly one existing room: it must name that room's creator, and give no right
 /// but that to the room's subject. `creation` must be the hash of the event that created the room. A certificate without
 /// any right is for the room of `subject`.
-fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32], subject: &str) -> bool {
+fn is_room_certificate(rows: &dyn Rows, stated: &Certified, creation: [u8; 32], subject: &str) -> bool {
     let subject = match &stated.creates[..] {
         [] => subject,
         [filter] => filter.as_str(),
@@ -293,7 +293,7 @@ fn is_room_certificate<R: Rows>(rows: &R, stated: &Certified, creation: [u8; 32]
 }
 
 /// Deletes the certificates of a removed room.
-pub(crate) fn delete_room_certificates<R: Rows>(rows: &mut R, entry: &DirectoryRow) {
+pub(crate) fn delete_room_certificates(rows: &mut dyn Rows, entry: &DirectoryRow) {
     let Ok(creation) = <[u8; 32]>::try_from(&entry.event_hash[..]) else { return };
     for (root, _) in read_paths_by_root(rows, creation) {
         rows::delete(rows, &Key::Certificates(creation, root));
@@ -301,7 +301,7 @@ pub(crate) fn delete_room_certificates<R: Rows>(rows: &mut R, entry: &DirectoryR
 }
 
 /// Checks that a certificate is for a user's current key, and states no right that the user lacks.
-fn check_stated_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> Result<(), Reject> {
+fn check_stated_rights(rows: &dyn Rows, stated: &Certified, key: [u8; 32]) -> Result<(), Reject> {
     let name = &stated.user;
     let user = user::require_user(rows, name)?;
     require(sha256(&user.user_key) == key, || {
@@ -314,8 +314,8 @@ fn check_stated_rights<R: Rows>(rows: &R, stated: &Certified, key: [u8; 32]) -> 
 
 /// Returns the fingerprint under which an invitation's certificate is stored, and the acceptance if there is one. The
 /// fingerprint is that of the invitation's key until the invitation is accepted, and then that of the new user's key.
-fn invitee_fingerprint_and_acceptance<R: Rows>(
-    rows: &R,
+fn invitee_fingerprint_and_acceptance(
+    rows: &dyn Rows,
     user: &Handle,
     key: [u8; 32],
 ) -> Result<([u8; 32], Option<Signed>), Reject> {
@@ -337,8 +337,8 @@ fn accepted_key_fingerprint(row: &StoredInvitation) -> Option<[u8; 32]> {
 
 /// Stores a verified certificate path, and deletes the void paths and those that it supersedes. Does nothing if a path
 /// that avoids the `ending` keys supersedes the new one.
-fn store_certificate_path<R: Rows>(
-    rows: &mut R,
+fn store_certificate_path(
+    rows: &mut dyn Rows,
     key: [u8; 32],
     root: [u8; 32],
     new: CertificatePath,
@@ -379,7 +379,7 @@ fn store_certificate_path<R: Rows>(
 
 /// Deletes the certificates of an invitation that was accepted, withdrawn or replaced. If it was accepted, the
 /// certificates move to the new user's key.
-pub(crate) fn retire_invitation_certificates<R: Rows>(rows: &mut R, invitation: &StoredInvitation) {
+pub(crate) fn retire_invitation_certificates(rows: &mut dyn Rows, invitation: &StoredInvitation) {
     let Some(key) = invitation_key_fingerprint(invitation) else { return };
     let is_pending = |path: &CertificatePath| {
         path.acceptance.is_none() && path.links.first().is_some_and(|link| decode_certificate(link).is_invitation)
@@ -397,7 +397,7 @@ pub(crate) fn retire_invitation_certificates<R: Rows>(rows: &mut R, invitation: 
 
 /// Refuses a new room if its creator has lost a right that a certificate still states for this subject, because services
 /// would trust the room. That lasts until an admin signs the end of those certificates, which clients of 0.3 do not.
-pub(crate) fn check_creator_entitlement<R: Rows>(rows: &R, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
+pub(crate) fn check_creator_entitlement(rows: &dyn Rows, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
     let user = user::require_user(rows, creator)?;
     let key = sha256(&user.user_key);
     let level = rows::get::<ClusterRow>(rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
@@ -419,7 +419,7 @@ pub(crate) fn check_creator_entitlement<R: Rows>(rows: &R, creator: &Handle, sub
 
 /// Fails if `user` is the root of trust. The root's key, role and access must not be taken away, because the root must
 /// be able to act after any other loss.
-pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Reject> {
+pub(crate) fn check_not_root(rows: &dyn Rows, user: &Handle) -> Result<(), Reject> {
     require(read_root(rows).is_none_or(|root| root.user != user.as_str()), || {
         let message = format!(
             "user {user} is the cluster's root, and keeps its key, role and access. If its identity is lost or has leaked, \
@@ -431,12 +431,12 @@ pub(crate) fn check_not_root<R: Rows>(rows: &R, user: &Handle) -> Result<(), Rej
 
 /// Checks that the root is an active admin who still has the root key, and that all paths in a row name the same user
 /// and that row's root.
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
-    check_each_row::<_, ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
+    check_each_row::<ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
         let admin = user::find_user(rows, &root.user).filter(user::is_active_admin);
         ensure(admin.is_some_and(|it| root.fingerprint == sha256(&it.user_key)[..]), || "no such active admin".into())
     })?;
-    check_each_row::<_, CertificatesRow>(rows, &[ordinal::CERTIFICATES], |key, row| {
+    check_each_row::<CertificatesRow>(rows, &[ordinal::CERTIFICATES], |key, row| {
         let Key::Certificates(_, root) = key else { return Ok(()) };
         let stated: Vec<_> = row.paths.iter().filter_map(|path| path.links.first()).map(decode_certificate).collect();
         ensure(!stated.is_empty() && stated.len() == row.paths.len(), || "it or one of its paths is empty".into())?;

@@ -17,13 +17,13 @@ use crate::key::{Key, ordinal, range_of_kind};
 use crate::level::{KEYRINGS_LEVEL, RUNS_LEVEL};
 use crate::meta::{invitation, node};
 use crate::room::retention;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Maximum length of a node's name or address, in bytes. A longer value can only be a mistake.
 const NAME_BYTES_MAX: usize = 255;
 
-pub(crate) fn init_cluster<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -> Result<CommandReply, Reject> {
+pub(crate) fn init_cluster(step: &mut Step<'_>, init: ClusterInit) -> Result<CommandReply, Reject> {
     validate_cluster_init(step.cluster, &init)?;
     if let Some(cluster) = rows::get::<ClusterRow>(step.rows, &Key::Cluster) {
         return check_repeated_init(step, &cluster, init);
@@ -39,10 +39,7 @@ pub(crate) fn init_cluster<R: Rows>(step: &mut Step<'_, R>, init: ClusterInit) -
 
 /// Raises the feature level, which enables newer commands. The command is proposed only once every node supports that
 /// level.
-pub(crate) fn raise_feature_level<R: Rows>(
-    step: &mut Step<'_, R>,
-    raise: FeatureLevel,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn raise_feature_level(step: &mut Step<'_>, raise: FeatureLevel) -> Result<CommandReply, Reject> {
     let known = (FIRST_LEVEL..=FEATURE_LEVEL).contains(&raise.level);
     require(known, || invalid(format!("level {}: this version knows {FIRST_LEVEL} to {FEATURE_LEVEL}", raise.level)))?;
     if !step.group_id.is_meta() {
@@ -72,7 +69,7 @@ pub(crate) fn raise_feature_level<R: Rows>(
 }
 
 /// Records the time of a complete backup, unless a newer one is recorded.
-pub(crate) fn record_backup<R: Rows>(step: &mut Step<'_, R>, stored: BackupStored) -> Result<CommandReply, Reject> {
+pub(crate) fn record_backup(step: &mut Step<'_>, stored: BackupStored) -> Result<CommandReply, Reject> {
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;
     let backup_ms = cluster.backup_ms.max(stored.time_ms).min(stored.now_ms);
     rows::put(step.rows, &Key::Cluster, &ClusterRow { backup_ms, ..cluster });
@@ -81,11 +78,7 @@ pub(crate) fn record_backup<R: Rows>(step: &mut Step<'_, R>, stored: BackupStore
 
 /// Handles a `ClusterInit` for a cluster that is already initialised: accepts the same plan as a retry, and refuses any
 /// other.
-fn check_repeated_init<R: Rows>(
-    step: &Step<'_, R>,
-    cluster: &ClusterRow,
-    init: ClusterInit,
-) -> Result<CommandReply, Reject> {
+fn check_repeated_init(step: &Step<'_>, cluster: &ClusterRow, init: ClusterInit) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::NODE);
     let count = step.rows.scan(&from, &to, usize::MAX).len();
     // Nodes that joined later have changed the registry since.

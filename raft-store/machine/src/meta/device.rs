@@ -209,7 +209,7 @@ fn revokes_device(row: &DeviceListRow, list: &DeviceList) -> bool {
     revoked(&ended_devices(list)) > revoked(&previously_ended_devices(row))
 }
 
-pub(crate) fn register_user_key<R: Rows>(step: &mut Step<'_, R>, attach: UserAttach) -> Result<CommandReply, Reject> {
+pub(crate) fn register_user_key(step: &mut Step<'_>, attach: UserAttach) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&attach.handle)?;
     parse_public_key(&attach.user_key, "user key")?;
     // Refuses the previous key from a node that has not learned the user's new one yet.
@@ -241,7 +241,7 @@ pub(crate) fn register_user_key<R: Rows>(step: &mut Step<'_, R>, attach: UserAtt
 /// The devices' one-time keys and letters are deleted too, and the first device list under the new key is version 1
 /// again. The user's key backup stays: the recovery key still decrypts it, and nobody can sign in with the old key to
 /// fetch it.
-pub(crate) fn replace_user_key<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user_key: &Bytes) -> bool {
+pub(crate) fn replace_user_key(step: &mut Step<'_>, principal: &Principal, user_key: &Bytes) -> bool {
     let Principal::User(user) = principal else { return false };
     let place = Key::DeviceList(user.as_str());
     if rows::get::<DeviceListRow>(step.rows, &place).is_none_or(|row| row.user_key == *user_key) {
@@ -259,13 +259,13 @@ pub(crate) fn replace_user_key<R: Rows>(step: &mut Step<'_, R>, principal: &Prin
 }
 
 /// Deletes a device, its one-time keys and its mailbox.
-fn delete_device<R: Rows>(rows: &mut R, user: &Handle, device: DeviceId) {
+fn delete_device(rows: &mut dyn Rows, user: &Handle, device: DeviceId) {
     rows::delete(rows, &Key::Device(user.as_str(), device));
     keys::delete_key_pool(rows, user.as_str(), device);
     mailbox::delete_mailbox(rows, user.as_str(), device);
 }
 
-pub(crate) fn put_device_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_device_list(step: &mut Step<'_>, put: DeviceListPut) -> Result<CommandReply, Reject> {
     let signed = put.device_list.as_ref().ok_or_else(|| invalid("no device list"))?;
     let list: DeviceList = signed.decode_unverified().map_err(invalid)?;
     let user: Handle = parse(&list.user)?;
@@ -295,14 +295,14 @@ pub(crate) fn put_device_list<R: Rows>(step: &mut Step<'_, R>, put: DeviceListPu
     Ok(CommandReply::DeviceList(DeviceListReply { version }))
 }
 
-fn read_live_bundles<R: Rows>(rows: &R, user: &Handle) -> Vec<Signed> {
+fn read_live_bundles(rows: &dyn Rows, user: &Handle) -> Vec<Signed> {
     let (from, to) = key::range_of_devices(user.as_str());
     let devices = rows.scan(&from, &to, usize::MAX).into_iter();
     devices.filter_map(|(key, value)| rows::decode::<DeviceRow>(&key, value).bundle).collect()
 }
 
-fn store_device_list<R: Rows>(
-    step: &mut Step<'_, R>,
+fn store_device_list(
+    step: &mut Step<'_>,
     user: &Handle,
     row: DeviceListRow,
     device_list: Option<Signed>,

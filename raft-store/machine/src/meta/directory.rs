@@ -15,10 +15,10 @@ use crate::level::QUOTAS_LEVEL;
 use crate::meta::{certificate, policy, quota, user};
 use crate::room::access::{AccessTarget, Standing, decide};
 use crate::room::roster;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn reserve_room<R: Rows>(step: &mut Step<'_, R>, reserve: RoomReserve) -> Result<CommandReply, Reject> {
+pub(crate) fn reserve_room(step: &mut Step<'_>, reserve: RoomReserve) -> Result<CommandReply, Reject> {
     let event = reserve.event.unwrap_or_default();
     let actor = reserve.actor.unwrap_or_default();
     let creation = verify_create(step.cluster, &event, &actor)?;
@@ -51,7 +51,7 @@ fn check_shard_number(shards: u32, shard: u32) -> Result<(), Reject> {
 
 /// Checks that a room's creator is an active user who has the right to create rooms with this subject, and who signs
 /// with their current key and an unexpired device.
-fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &ActorProof) -> Result<(), Reject> {
+fn check_creator(step: &Step<'_>, creation: &Creation, actor: &ActorProof) -> Result<(), Reject> {
     let creator = &creation.creator;
     let user = user::find_user(step.rows, creator.as_str());
     let active = user.as_ref().is_some_and(|user| user.status() == UserStatus::Active);
@@ -88,7 +88,7 @@ fn check_creator<R: Rows>(step: &Step<'_, R>, creation: &Creation, actor: &Actor
     })
 }
 
-fn check_subject_and_room_limit<R: Rows>(step: &Step<'_, R>, creation: &Creation) -> Result<(), Reject> {
+fn check_subject_and_room_limit(step: &Step<'_>, creation: &Creation) -> Result<(), Reject> {
     let subject = &creation.subject;
     require(!rows::exists(step.rows, &Key::Subject(subject.as_str())), || {
         reject(ErrorCode::AlreadyExists, format!("a room with subject {subject} exists; choose another subject"))
@@ -98,8 +98,8 @@ fn check_subject_and_room_limit<R: Rows>(step: &Step<'_, R>, creation: &Creation
     })
 }
 
-fn insert_reserved_room<R: Rows>(
-    step: &mut Step<'_, R>,
+fn insert_reserved_room(
+    step: &mut Step<'_>,
     creation: Creation,
     creator: String,
     shard: u32,
@@ -123,7 +123,7 @@ fn insert_reserved_room<R: Rows>(
     step.events.push(Event::DirectoryChanged { room, subject, shard: GroupId(shard), active: false });
 }
 
-pub(crate) fn activate_room<R: Rows>(step: &mut Step<'_, R>, activate: RoomActivate) -> Result<CommandReply, Reject> {
+pub(crate) fn activate_room(step: &mut Step<'_>, activate: RoomActivate) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&activate.room_id).map_err(invalid)?;
     let row: DirectoryRow = rows::get(step.rows, &Key::Directory(room)).ok_or_else(|| room_not_found(room))?;
     if row.active {
@@ -137,7 +137,7 @@ pub(crate) fn activate_room<R: Rows>(step: &mut Step<'_, R>, activate: RoomActiv
 }
 
 /// Deletes a removed room from the cluster's directory of rooms, so that a new room can use its subject.
-pub(crate) fn delete_room_entry<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
+pub(crate) fn delete_room_entry(step: &mut Step<'_>, room: RoomId) {
     let Some(row) = rows::get::<DirectoryRow>(step.rows, &Key::Directory(room)) else { return };
     rows::delete(step.rows, &Key::Directory(room));
     rows::delete(step.rows, &Key::Subject(&row.subject));

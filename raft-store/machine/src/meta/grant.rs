@@ -27,15 +27,15 @@ use crate::meta::user;
 use crate::request::run_audited_once;
 use crate::room::access;
 use crate::room::epoch;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::state::suspension;
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn change_grant<R: Rows>(step: &mut Step<'_, R>, change: GrantChange) -> Result<CommandReply, Reject> {
+pub(crate) fn change_grant(step: &mut Step<'_>, change: GrantChange) -> Result<CommandReply, Reject> {
     run_audited_once(step, &change, |step| apply_change(step, &change))
 }
 
-fn apply_change<R: Rows>(step: &mut Step<'_, R>, change: &GrantChange) -> Result<CommandReply, Reject> {
+fn apply_change(step: &mut Step<'_>, change: &GrantChange) -> Result<CommandReply, Reject> {
     user::require_admin_actor(step.rows, &change.actor)?;
     let principal: Principal = parse(&change.principal)?;
     let grant = change.grant.as_ref().ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
@@ -100,12 +100,7 @@ pub(crate) fn is_canonical(grants: &[Grant]) -> bool {
 
 /// Stores the new grants, status and role of a user or cluster role, and marks them to be copied to all shards. Returns
 /// the version number of the change.
-fn store_access<R: Rows>(
-    step: &mut Step<'_, R>,
-    principal: &Principal,
-    user: Option<&User>,
-    grants: Option<Vec<Grant>>,
-) -> u64 {
+fn store_access(step: &mut Step<'_>, principal: &Principal, user: Option<&User>, grants: Option<Vec<Grant>>) -> u64 {
     let name = principal.to_string();
     let before = access::read_access_row(step.rows, true, &name);
     step.group.access_version += 1;
@@ -125,13 +120,13 @@ fn store_access<R: Rows>(
 
 /// Stores a user's changed role or status in the user's access row. Returns the version that must be sent to the
 /// shards.
-pub(crate) fn store_user_access<R: Rows>(step: &mut Step<'_, R>, principal: &Principal, user: &User) -> u64 {
+pub(crate) fn store_user_access(step: &mut Step<'_>, principal: &Principal, user: &User) -> u64 {
     store_access(step, principal, Some(user), None)
 }
 
 /// After a recovery or restore, marks the access rights of all users and roles to be copied to the shards again, under
 /// new version numbers. The shards' copies may be older or newer than the cluster's restored metadata.
-pub(crate) fn mark_all_access_pending<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn mark_all_access_pending(step: &mut Step<'_>) {
     step.group.access_version += LOST_CHANGES_MAX;
     let (from, to) = key::range_of_kind(ordinal::ACCESS);
     for (place, value) in step.rows.scan(&from, &to, usize::MAX) {
@@ -145,10 +140,7 @@ pub(crate) fn mark_all_access_pending<R: Rows>(step: &mut Step<'_, R>) {
 
 /// Stores this shard's copy of the grants, status and role of a user or cluster role. Does nothing if the shard already
 /// has that version or a newer one.
-pub(crate) fn store_access_in_shard<R: Rows>(
-    step: &mut Step<'_, R>,
-    told: AccessChanged,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn store_access_in_shard(step: &mut Step<'_>, told: AccessChanged) -> Result<CommandReply, Reject> {
     let principal: Principal = parse(&told.principal)?;
     let key = Key::AccessCopy(&told.principal);
     let known: AccessRow = rows::get(step.rows, &key).unwrap_or_default();
@@ -176,10 +168,7 @@ pub(crate) fn store_access_in_shard<R: Rows>(
 
 /// Records that all shards have received the changed access rights of a user or role. Does nothing if those rights have
 /// changed again since.
-pub(crate) fn clear_pending_access<R: Rows>(
-    step: &mut Step<'_, R>,
-    settled: &AccessSettled,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn clear_pending_access(step: &mut Step<'_>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
     if access::read_access_row(step.rows, true, &settled.principal).version == settled.version {
         rows::delete(step.rows, &Key::PendingAccess(&settled.principal));
     }

@@ -29,7 +29,7 @@ const CLOCK_SKEW_MS: u64 = 10 * 60_000;
 /// Number of invitations that one scan reads in the search for void ones.
 const ROWS_PER_SCAN: usize = 256;
 
-pub(crate) fn put_invitation<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_invitation(step: &mut Step<'_>, put: &InvitationPut) -> Result<CommandReply, Reject> {
     run_audited_once(step, put, |step| {
         user::require_admin_actor(step.rows, &put.actor)?;
         let signed = put.invitation.clone().unwrap_or_default();
@@ -57,10 +57,7 @@ pub(crate) fn put_invitation<R: Rows>(step: &mut Step<'_, R>, put: &InvitationPu
     })
 }
 
-pub(crate) fn withdraw_invitation<R: Rows>(
-    step: &mut Step<'_, R>,
-    withdraw: &InvitationWithdraw,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn withdraw_invitation(step: &mut Step<'_>, withdraw: &InvitationWithdraw) -> Result<CommandReply, Reject> {
     run_audited_once(step, withdraw, |step| {
         user::require_admin_actor(step.rows, &withdraw.actor)?;
         let handle: Handle = parse(&withdraw.user)?;
@@ -82,10 +79,7 @@ pub(crate) fn withdraw_invitation<R: Rows>(
 
 /// Accepts an invitation, and adds the invited user. Anybody can send this command, so the audit log records it only if
 /// it succeeds.
-pub(crate) fn accept_invitation<R: Rows>(
-    step: &mut Step<'_, R>,
-    accept: &InvitationAccept,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn accept_invitation(step: &mut Step<'_>, accept: &InvitationAccept) -> Result<CommandReply, Reject> {
     let signed = accept.acceptance.clone().unwrap_or_default();
     let (handle, acceptance, row) = check_acceptance(step.rows, step.cluster, &signed, step.now())?;
     if row.acceptance.is_some() {
@@ -103,8 +97,8 @@ pub(crate) fn accept_invitation<R: Rows>(
 
 /// Verifies the acceptance of an invitation, which may be a retry. Returns the handle, the acceptance and the stored
 /// invitation. Only the holder of the invitation's key gets a specific reason for a refusal.
-fn check_acceptance<R: Rows>(
-    rows: &R,
+fn check_acceptance(
+    rows: &dyn Rows,
     cluster: ClusterId,
     signed: &Signed,
     now_ms: u64,
@@ -139,7 +133,7 @@ fn check_acceptance<R: Rows>(
 
 /// Checks that an invitation has not ended at `now_ms`. An accepted one lasts until it expires, so that its user can
 /// join its rooms.
-fn check_not_ended<R: Rows>(rows: &R, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
+fn check_not_ended(rows: &dyn Rows, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
     let invitation = decode_invitation(row);
     require(now_ms < invitation.expires_ms, || reject(ErrorCode::Forbidden, "the invitation has expired"))?;
     require(!is_void(rows, row), || {
@@ -150,18 +144,18 @@ fn check_not_ended<R: Rows>(rows: &R, row: &StoredInvitation, now_ms: u64) -> Re
 }
 
 /// Returns whether an invitation is unused, and its author is no longer entitled to invite.
-fn is_void<R: Rows>(rows: &R, row: &StoredInvitation) -> bool {
+fn is_void(rows: &dyn Rows, row: &StoredInvitation) -> bool {
     row.acceptance.is_none()
         && !row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &decode_invitation(row), proof))
 }
 
-fn deletes_void_invitations<R: Rows>(rows: &R) -> bool {
+fn deletes_void_invitations(rows: &dyn Rows) -> bool {
     rows::get::<ClusterRow>(rows, &Key::Cluster).is_some_and(|cluster| cluster.feature_level >= ENDED_INVITATIONS_LEVEL)
 }
 
 /// Deletes the unused invitations whose authors are no longer entitled to invite. Does nothing below
 /// [`ENDED_INVITATIONS_LEVEL`].
-pub(crate) fn delete_void_invitations<R: Rows>(rows: &mut R) {
+pub(crate) fn delete_void_invitations(rows: &mut dyn Rows) {
     if !deletes_void_invitations(rows) {
         return;
     }
@@ -181,12 +175,12 @@ pub(crate) fn delete_void_invitations<R: Rows>(rows: &mut R) {
 }
 
 /// Returns whether the author of an invitation is an active admin whose current user key is the one in `proof`.
-fn is_signed_by_admin<R: Rows>(rows: &R, invitation: &Invitation, proof: &ActorProof) -> bool {
+fn is_signed_by_admin(rows: &dyn Rows, invitation: &Invitation, proof: &ActorProof) -> bool {
     let author = user::find_user(rows, &invitation.actor_user);
     author.is_some_and(|author| user::is_active_admin(&author) && author.user_key == proof.user_key)
 }
 
-fn check_handle_free<R: Rows>(rows: &R, handle: &Handle) -> Result<(), Reject> {
+fn check_handle_free(rows: &dyn Rows, handle: &Handle) -> Result<(), Reject> {
     require(user::find_user(rows, handle.as_str()).is_none(), || {
         reject(ErrorCode::AlreadyExists, format!("user {handle} exists already, and only new users can be invited"))
     })
@@ -199,19 +193,19 @@ fn decode_invitation(row: &StoredInvitation) -> Invitation {
 
 /// Checks that each invitation is stored under the invited handle, and that the user of each accepted invitation
 /// exists.
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
-    check_each_row::<_, StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
+    check_each_row::<StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
         let handle = decode_invitation(&row).user;
         ensure(key == Key::Invitation(&handle), || format!("it invites {handle:?}"))?;
         ensure(row.acceptance.is_none() || user::find_user(rows, &handle).is_some(), || "used, but no user".into())
     })
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the invitation for a handle, both as its stored row and decoded. Call it only on the cluster's metadata
     /// group.
     pub fn invitation(&self, user: &Handle) -> Option<(StoredInvitation, Invitation)> {
-        let row = rows::get(&self.rows, &Key::Invitation(user.as_str()))?;
+        let row = rows::get(self.rows(), &Key::Invitation(user.as_str()))?;
         let invitation = decode_invitation(&row);
         Some((row, invitation))
     }
@@ -230,14 +224,14 @@ impl<R: Rows> Machine<R> {
     pub fn check_invitation(&self, row: &StoredInvitation, now_ms: u64) -> Result<(), Reject> {
         // The invitation may have been accepted since `row` was read, and its own user does not end it.
         let user = decode_invitation(row).user;
-        let stored: Option<StoredInvitation> = rows::get(&self.rows, &Key::Invitation(&user));
+        let stored: Option<StoredInvitation> = rows::get(self.rows(), &Key::Invitation(&user));
         let current = stored.as_ref().filter(|stored| stored.invitation == row.invitation).unwrap_or(row);
-        check_not_ended(&self.rows, current, now_ms)
+        check_not_ended(self.rows(), current, now_ms)
     }
 
     /// Verifies the acceptance of an invitation without applying it, and returns the stored invitation. Call it only on
     /// the cluster's metadata group.
     pub fn check_acceptance(&self, acceptance: &Signed, now_ms: u64) -> Result<StoredInvitation, Reject> {
-        check_acceptance(&self.rows, self.cluster, acceptance, now_ms).map(|(_, _, row)| row)
+        check_acceptance(self.rows(), self.cluster, acceptance, now_ms).map(|(_, _, row)| row)
     }
 }

@@ -20,16 +20,16 @@ use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the newest end of a key under a root. Call it only on the cluster's metadata group.
     pub fn key_end(&self, root: [u8; 32], id: KeyId) -> Option<KeyEndProof> {
-        rows::get(&self.rows, &Key::KeyEnd(root, id.0))
+        rows::get(self.rows(), &Key::KeyEnd(root, id.0))
     }
 
     /// Returns up to `limit` ends under the cluster's root that follow the key `after`, each with its key's id and its
     /// proof. Call it only on the cluster's metadata group.
     pub fn key_ends(&self, after: Option<KeyId>, limit: usize) -> Vec<(KeyId, End, KeyEndProof)> {
-        let Some(root) = certificate::root_fingerprint(&self.rows) else { return Vec::new() };
+        let Some(root) = certificate::root_fingerprint(self.rows()) else { return Vec::new() };
         let (first, to) = key::range_of(&[&[ordinal::KEY_END], &root[..]].concat());
         let from = after.map_or(first, |id| key::after(&Key::KeyEnd(root, id.0)));
         let found = self.rows.scan(&from, &to, limit).into_iter().map(|(place, value)| {
@@ -44,14 +44,14 @@ impl<R: Rows> Machine<R> {
     /// the cluster's root says so. Call it only on the cluster's metadata group.
     pub fn lacks_key_end(&self, user: &User, revoked: &[KeyId]) -> bool {
         let key = sha256(&user.user_key);
-        let Some(root) = certificate::root_fingerprint(&self.rows).filter(|root| *root != key) else { return false };
-        let end_of = |id: KeyId| read_end(&self.rows, root, id);
+        let Some(root) = certificate::root_fingerprint(self.rows()).filter(|root| *root != key) else { return false };
+        let end_of = |id: KeyId| read_end(self.rows(), root, id);
 
         let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref()?.decode_unverified().ok());
         let replaced = change.map(|change: KeyChange| KeyId::of(&change.previous_key_fingerprint));
         let has_lapsed = match user.status() {
             UserStatus::Revoked => !end_of(KeyId::of(&key)).is_some_and(End::ends_access),
-            _ => certificate::states_lost_right(&self.rows, user, root),
+            _ => certificate::states_lost_right(self.rows(), user, root),
         };
         has_lapsed || revoked.iter().copied().chain(replaced).any(|id| end_of(id).is_none())
     }
@@ -63,11 +63,11 @@ pub(crate) fn decode_end(proof: &KeyEndProof) -> KeyEnd {
 }
 
 /// Reads the newest end of a key under a root.
-pub(crate) fn read_end<R: Rows>(rows: &R, root: [u8; 32], id: KeyId) -> Option<End> {
+pub(crate) fn read_end(rows: &dyn Rows, root: [u8; 32], id: KeyId) -> Option<End> {
     rows::get(rows, &Key::KeyEnd(root, id.0)).map(|proof| End::of(&decode_end(&proof)))
 }
 
-pub(crate) fn put_key_end<R: Rows>(step: &mut Step<'_, R>, put: &KeyEndPut) -> Result<CommandReply, Reject> {
+pub(crate) fn put_key_end(step: &mut Step<'_>, put: &KeyEndPut) -> Result<CommandReply, Reject> {
     run_audited_once(step, put, |step| {
         let proof = put.proof.clone().unwrap_or_default();
         let issuer = certificate::require_admin_issuer(step.rows, &put.actor, proof.issuer.as_ref())?;
@@ -93,7 +93,7 @@ pub(crate) fn put_key_end<R: Rows>(step: &mut Step<'_, R>, put: &KeyEndPut) -> R
 }
 
 /// Refuses to end the access of a key with which its user still signs in. Writers would silently leave that user out.
-fn check_key_is_given_up<R: Rows>(rows: &R, stated: &KeyEnd, end: End) -> Result<(), Reject> {
+fn check_key_is_given_up(rows: &dyn Rows, stated: &KeyEnd, end: End) -> Result<(), Reject> {
     let name = &stated.user;
     let holder = user::find_user(rows, name).filter(|it| KeyId::of(&sha256(&it.user_key)) == KeyId::of(&stated.key_id));
     let is_in_use =
@@ -107,7 +107,7 @@ fn check_key_is_given_up<R: Rows>(rows: &R, stated: &KeyEnd, end: End) -> Result
 }
 
 /// Refuses to give a user a key that has ended permanently, because no writer would encrypt for it.
-pub(crate) fn check_key_is_unended<R: Rows>(rows: &R, user: &Handle, key: &[u8]) -> Result<(), Reject> {
+pub(crate) fn check_key_is_unended(rows: &dyn Rows, user: &Handle, key: &[u8]) -> Result<(), Reject> {
     let end = certificate::root_fingerprint(rows).and_then(|root| read_end(rows, root, KeyId::of(&sha256(key))));
     require(!end.is_some_and(End::is_permanent), || {
         let message = format!(
@@ -119,10 +119,10 @@ pub(crate) fn check_key_is_unended<R: Rows>(rows: &R, user: &Handle, key: &[u8])
 }
 
 /// Checks that each end is stored under its own root and key, and that the root's row has the marks of its ends.
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
     let current = certificate::root_fingerprint(rows);
     let mut marks = rows::get::<ClusterRoot>(rows, &Key::Root).map_or(0, |root| root.key_ends);
-    check_each_row::<_, KeyEndProof>(rows, &[ordinal::KEY_END], |key, proof| {
+    check_each_row::<KeyEndProof>(rows, &[ordinal::KEY_END], |key, proof| {
         let Key::KeyEnd(root, id) = key else { return Ok(()) };
         let end = decode_end(&proof);
         marks ^= if current == Some(root) { End::of(&end).mark(KeyId(id)) } else { 0 };
@@ -132,7 +132,7 @@ pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
 }
 
 /// Returns the XOR of the marks of all ends under a root, which has some if it was the cluster's root before.
-pub(crate) fn combined_marks<R: Rows>(rows: &R, root: [u8; 32]) -> u64 {
+pub(crate) fn combined_marks(rows: &dyn Rows, root: [u8; 32]) -> u64 {
     let (from, to) = key::range_of(&[&[ordinal::KEY_END], &root[..]].concat());
     let ends = rows.scan(&from, &to, usize::MAX).into_iter().map(|(at, value)| decode_end(&rows::decode(&at, value)));
     ends.fold(0, |marks, end| marks ^ End::of(&end).mark(KeyId::of(&end.key_id)))

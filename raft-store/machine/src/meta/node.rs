@@ -18,11 +18,11 @@ use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn add_node<R: Rows>(step: &mut Step<'_, R>, add: NodeAdd) -> Result<CommandReply, Reject> {
+pub(crate) fn add_node(step: &mut Step<'_>, add: NodeAdd) -> Result<CommandReply, Reject> {
     run_audited_once(step, &add, |step| register_new_node(step, &add))
 }
 
-fn register_new_node<R: Rows>(step: &mut Step<'_, R>, add: &NodeAdd) -> Result<CommandReply, Reject> {
+fn register_new_node(step: &mut Step<'_>, add: &NodeAdd) -> Result<CommandReply, Reject> {
     require_admin_actor(step.rows, &add.actor)?;
     let node = add.node.as_ref().ok_or_else(|| invalid("node: not set, expected the node to take in"))?;
     validate_node(node)?;
@@ -74,7 +74,7 @@ fn check_repeated_add(known: &NodeRow, add: &NodeAdd, node: &PlannedNode) -> Res
     Ok(done())
 }
 
-fn require_replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+fn require_replaceable(rows: &dyn Rows, id: u64) -> Result<NodeRow, Reject> {
     let row = require_node(rows, id)?;
     require(desired_state(&row) != NodeState::Removed && row.replaced_by == 0, || {
         let what = if row.replaced_by == 0 { "was removed" } else { "is being replaced" };
@@ -83,7 +83,7 @@ fn require_replaceable<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
     Ok(row)
 }
 
-pub(crate) fn drain_node<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> Result<CommandReply, Reject> {
+pub(crate) fn drain_node(step: &mut Step<'_>, drain: NodeDrain) -> Result<CommandReply, Reject> {
     run_audited_once(step, &drain, |step| {
         require_admin_actor(step.rows, &drain.actor)?;
         let row = require_node(step.rows, drain.node_id)?;
@@ -101,7 +101,7 @@ pub(crate) fn drain_node<R: Rows>(step: &mut Step<'_, R>, drain: NodeDrain) -> R
 }
 
 /// Changes the addresses of a node, unless another node has one of them.
-pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove) -> Result<CommandReply, Reject> {
+pub(crate) fn change_addresses(step: &mut Step<'_>, moved: NodeMove) -> Result<CommandReply, Reject> {
     run_audited_once(step, &moved, |step| {
         require_admin_actor(step.rows, &moved.actor)?;
         let row = require_node(step.rows, moved.node_id)?;
@@ -133,7 +133,7 @@ pub(crate) fn change_addresses<R: Rows>(step: &mut Step<'_, R>, moved: NodeMove)
 }
 
 /// Replaces the key with which a node signs the sign-in tokens of devices.
-pub(crate) fn replace_node_key<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
+pub(crate) fn replace_node_key(step: &mut Step<'_>, rekey: &NodeRekey) -> Result<CommandReply, Reject> {
     run_audited_once(step, rekey, |step| {
         require_admin_actor(step.rows, &rekey.actor)?;
         let row = require_node(step.rows, rekey.node_id)?;
@@ -145,7 +145,7 @@ pub(crate) fn replace_node_key<R: Rows>(step: &mut Step<'_, R>, rekey: &NodeReke
     })
 }
 
-pub(crate) fn remove_node<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -> Result<CommandReply, Reject> {
+pub(crate) fn remove_node(step: &mut Step<'_>, remove: NodeRemove) -> Result<CommandReply, Reject> {
     run_audited_once(step, &remove, |step| {
         require_admin_actor(step.rows, &remove.actor)?;
         let row = require_node(step.rows, remove.node_id)?;
@@ -172,7 +172,7 @@ pub(crate) fn remove_node<R: Rows>(step: &mut Step<'_, R>, remove: NodeRemove) -
 
 /// Marks a node as removed in the node registry. The command is proposed once the node is no longer a member of any
 /// Raft group.
-pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> Result<CommandReply, Reject> {
+pub(crate) fn mark_removed(step: &mut Step<'_>, gone: &NodeGone) -> Result<CommandReply, Reject> {
     let row = require_node(step.rows, gone.node_id)?;
     require(!is_wanted_member(&row), || invalid(format!("node {}: it is wanted, it cannot be gone", gone.node_id)))?;
     if desired_state(&row) != NodeState::Removed {
@@ -184,7 +184,7 @@ pub(crate) fn mark_removed<R: Rows>(step: &mut Step<'_, R>, gone: &NodeGone) -> 
 /// Marks all nodes except the survivor `left` as removed, and returns their ids. The node registry's version jumps
 /// ahead, so that it is newer than the copy of any lost node that comes back. The lost nodes keep their spare
 /// identities, and can rejoin with them.
-pub(crate) fn remove_all_nodes_except<R: Rows>(step: &mut Step<'_, R>, left: u64) -> Result<Vec<u64>, Reject> {
+pub(crate) fn remove_all_nodes_except(step: &mut Step<'_>, left: u64) -> Result<Vec<u64>, Reject> {
     let left = require_node(step.rows, left)?;
     require(desired_state(&left) != NodeState::Removed, || node_leaving_error(id_of(&left)))?;
     let others = read_all_nodes(step.rows)
@@ -200,7 +200,7 @@ pub(crate) fn remove_all_nodes_except<R: Rows>(step: &mut Step<'_, R>, left: u64
 }
 
 /// Marks all nodes as removed, and registers the `new` nodes on which a backup is restored.
-pub(crate) fn replace_all_nodes<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedNode]) -> Result<(), Reject> {
+pub(crate) fn replace_all_nodes(step: &mut Step<'_>, new: &[PlannedNode]) -> Result<(), Reject> {
     for node in new {
         validate_node(node)?;
         let id = node.node_id;
@@ -221,7 +221,7 @@ pub(crate) fn replace_all_nodes<R: Rows>(step: &mut Step<'_, R>, new: &[PlannedN
 }
 
 /// Removes the unused spare identities of the nodes that `is_selected` accepts.
-fn withdraw_spares<R: Rows>(step: &mut Step<'_, R>, is_selected: impl Fn(&NodeRow) -> bool) {
+fn withdraw_spares(step: &mut Step<'_>, is_selected: impl Fn(&NodeRow) -> bool) {
     for row in read_all_nodes(step.rows).into_iter().filter(|row| row.expects_spares && is_selected(row)) {
         store_node(step, desired_state(&row), without_spares(row));
     }
@@ -232,17 +232,17 @@ pub(crate) fn without_spares(row: NodeRow) -> NodeRow {
 }
 
 /// Raises the node registry's version above any version that a node lost in a recovery or restore may have seen.
-fn jump_registry_version<R: Rows>(step: &mut Step<'_, R>) {
+fn jump_registry_version(step: &mut Step<'_>) {
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     let nodes_version = cluster.nodes_version + LOST_CHANGES_MAX;
     rows::put(step.rows, &Key::Cluster, &ClusterRow { nodes_version, ..cluster });
 }
 
-fn has_other_voter<R: Rows>(rows: &R, but: u64) -> bool {
+fn has_other_voter(rows: &dyn Rows, but: u64) -> bool {
     read_all_nodes(rows).iter().any(|row| desired_state(row) == NodeState::Voter && id_of(row) != but)
 }
 
-fn require_node<R: Rows>(rows: &R, id: u64) -> Result<NodeRow, Reject> {
+fn require_node(rows: &dyn Rows, id: u64) -> Result<NodeRow, Reject> {
     let unknown = || invalid(format!("node {id}: not known; list the nodes with `unibusctl node list`"));
     find_node(rows, id).ok_or_else(unknown)
 }
@@ -251,12 +251,12 @@ fn node_leaving_error(id: u64) -> Reject {
     reject(ErrorCode::Forbidden, format!("node {id} leaves or has left the cluster; that cannot be undone"))
 }
 
-fn find_node<R: Rows>(rows: &R, id: u64) -> Option<NodeRow> {
+fn find_node(rows: &dyn Rows, id: u64) -> Option<NodeRow> {
     rows::get(rows, &Key::Node(NodeId(id)))
 }
 
 /// Reads the rows of all nodes in the registry, including removed nodes.
-pub(crate) fn read_all_nodes<R: Rows>(rows: &R) -> Vec<NodeRow> {
+pub(crate) fn read_all_nodes(rows: &dyn Rows) -> Vec<NodeRow> {
     let (from, to) = range_of_kind(ordinal::NODE);
     rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode(&key, value)).collect()
 }
@@ -283,7 +283,7 @@ pub(crate) fn id_of(row: &NodeRow) -> u64 {
 }
 
 /// Writes a node's row and raises the registry's version.
-pub(crate) fn store_node<R: Rows>(step: &mut Step<'_, R>, state: NodeState, row: NodeRow) {
+pub(crate) fn store_node(step: &mut Step<'_>, state: NodeState, row: NodeRow) {
     let row = NodeRow { state: state.into(), changed_ms: step.now(), ..row };
     rows::put(step.rows, &Key::Node(NodeId(id_of(&row))), &row);
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();

@@ -30,7 +30,7 @@ pub(crate) fn client_version(level: u32) -> String {
     }
 }
 
-fn load_sign_ins<R: Rows>(rows: &R, user: &str) -> Vec<OlderSignIn> {
+fn load_sign_ins(rows: &dyn Rows, user: &str) -> Vec<OlderSignIn> {
     rows::get::<OlderClientsRow>(rows, &Key::OlderClients(user)).unwrap_or_default().sign_ins
 }
 
@@ -38,7 +38,7 @@ fn still_counts(sign_in: &OlderSignIn, now_ms: u64) -> bool {
     now_ms.saturating_sub(sign_in.seen_ms) < RECORD_KEPT_MS
 }
 
-fn require_runs_level<R: Rows>(rows: &R) -> Result<ClusterRow, Reject> {
+fn require_runs_level(rows: &dyn Rows) -> Result<ClusterRow, Reject> {
     let cluster: ClusterRow = rows::get(rows, &Key::Cluster).ok_or_else(|| invalid("there is no cluster yet"))?;
     let found = cluster.feature_level;
     require(found >= RUNS_LEVEL, || {
@@ -48,10 +48,7 @@ fn require_runs_level<R: Rows>(rows: &R) -> Result<ClusterRow, Reject> {
     Ok(cluster)
 }
 
-pub(crate) fn set_oldest_client<R: Rows>(
-    step: &mut Step<'_, R>,
-    set: &OldestClientSet,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn set_oldest_client(step: &mut Step<'_>, set: &OldestClientSet) -> Result<CommandReply, Reject> {
     require_runs_level(step.rows)?;
     run_audited_once(step, set, |step| {
         user::require_admin_actor(step.rows, &set.actor)?;
@@ -66,10 +63,7 @@ pub(crate) fn set_oldest_client<R: Rows>(
 }
 
 /// Records a sign-in with an older client, and deletes the user's records that no longer count.
-pub(crate) fn record_older_client<R: Rows>(
-    step: &mut Step<'_, R>,
-    seen: &OlderClientSeen,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn record_older_client(step: &mut Step<'_>, seen: &OlderClientSeen) -> Result<CommandReply, Reject> {
     require_runs_level(step.rows)?;
     let device = DeviceId::from_bytes(&seen.device_id).map_err(invalid)?;
     require(user::find_user(step.rows, &seen.user).is_some(), || {
@@ -89,8 +83,8 @@ pub(crate) fn record_older_client<R: Rows>(
 }
 
 /// Checks that each record belongs to a user, and has a bounded number of sign-ins in the order of their times.
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
-    check_each_row::<_, OlderClientsRow>(rows, &[ordinal::OLDER_CLIENTS], |key, row| {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
+    check_each_row::<OlderClientsRow>(rows, &[ordinal::OLDER_CLIENTS], |key, row| {
         let Key::OlderClients(handle) = key else { return Ok(()) };
         let count = row.sign_ins.len();
         ensure(user::find_user(rows, handle).is_some(), || "its user is unknown".into())?;

@@ -13,10 +13,10 @@ use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::Key;
 use crate::meta::user;
 use crate::request::run_audited_once;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
-pub(crate) fn set_policy<R: Rows>(step: &mut Step<'_, R>, set: &PolicySet) -> Result<CommandReply, Reject> {
+pub(crate) fn set_policy(step: &mut Step<'_>, set: &PolicySet) -> Result<CommandReply, Reject> {
     run_audited_once(step, set, |step| {
         user::require_admin_actor(step.rows, &set.actor)?;
         let policy = set.policy.clone().ok_or_else(|| invalid("policy: not set"))?;

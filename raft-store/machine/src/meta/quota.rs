@@ -22,19 +22,19 @@ use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the cluster's limits on the size of rooms and on the number of rooms per user. Call it only on the
     /// cluster's metadata group.
     pub fn quotas(&self) -> Quotas {
-        load_quotas(&self.rows)
+        load_quotas(self.rows())
     }
 }
 
-fn load_quotas<R: Rows>(rows: &R) -> Quotas {
+fn load_quotas(rows: &dyn Rows) -> Quotas {
     rows::get(rows, &Key::Quotas).unwrap_or_default()
 }
 
-pub(crate) fn set_quota<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Result<CommandReply, Reject> {
+pub(crate) fn set_quota(step: &mut Step<'_>, set: &QuotaSet) -> Result<CommandReply, Reject> {
     run_audited_once(step, set, |step| {
         user::require_admin_actor(step.rows, &set.actor)?;
         let change = set.change.as_ref().filter(|change| change.quota.is_some());
@@ -51,12 +51,12 @@ pub(crate) fn set_quota<R: Rows>(step: &mut Step<'_, R>, set: &QuotaSet) -> Resu
     })
 }
 
-fn count_rooms_created_by<R: Rows>(rows: &R, creator: &str) -> u64 {
+fn count_rooms_created_by(rows: &dyn Rows, creator: &str) -> u64 {
     rows::get::<RoomCountRow>(rows, &Key::RoomCount(creator)).map_or(0, |row| row.count)
 }
 
 /// Counts a new room against the quota of its creator, or refuses it.
-pub(crate) fn charge_room_quota<R: Rows>(rows: &mut R, creator: &str) -> Result<(), Reject> {
+pub(crate) fn charge_room_quota(rows: &mut dyn Rows, creator: &str) -> Result<(), Reject> {
     let count = count_rooms_created_by(rows, creator);
     let limit = load_quotas(rows).rooms_per_user;
     let is_admin = user::find_user(rows, creator).is_some_and(|user| user::is_active_admin(&user));
@@ -72,7 +72,7 @@ pub(crate) fn charge_room_quota<R: Rows>(rows: &mut R, creator: &str) -> Result<
 }
 
 /// Decrements the number of rooms that count against the quota of `creator`, after one was removed.
-pub(crate) fn release_room_quota<R: Rows>(rows: &mut R, creator: &str) {
+pub(crate) fn release_room_quota(rows: &mut dyn Rows, creator: &str) {
     match count_rooms_created_by(rows, creator) {
         0 => {}
         1 => rows::delete(rows, &Key::RoomCount(creator)),
@@ -81,14 +81,14 @@ pub(crate) fn release_room_quota<R: Rows>(rows: &mut R, creator: &str) {
 }
 
 /// Checks that each user's room count equals the number of rooms in the directory that the user created.
-pub(crate) fn check_invariants<R: Rows>(rows: &R) -> invariants::Result {
+pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
     let mut created = BTreeMap::<String, u64>::new();
-    check_each_row::<_, DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {
+    check_each_row::<DirectoryRow>(rows, &[ordinal::DIRECTORY], |_, row| {
         *created.entry(row.creator).or_default() += 1;
         Ok(())
     })?;
     created.remove("");
-    check_each_row::<_, RoomCountRow>(rows, &[ordinal::ROOM_COUNT], |key, row| {
+    check_each_row::<RoomCountRow>(rows, &[ordinal::ROOM_COUNT], |key, row| {
         let Key::RoomCount(creator) = key else { return Ok(()) };
         let found = created.remove(creator);
         ensure(found == Some(row.count), || format!("{found:?} rooms, counted {}", row.count))

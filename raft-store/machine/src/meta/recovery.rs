@@ -24,7 +24,6 @@ use crate::meta::cluster;
 use crate::meta::grant;
 use crate::meta::node;
 use crate::room::rollback;
-use crate::rows::Rows;
 use crate::state;
 use crate::step::{CommandReply, Step, done};
 
@@ -32,7 +31,7 @@ use crate::step::{CommandReply, Step, done};
 /// version numbers jump ahead by this amount, so that a new change is never mistaken for a lost one.
 pub(crate) const LOST_CHANGES_MAX: u64 = 1 << 32;
 
-pub(crate) fn apply_recovery<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_recovery(step: &mut Step<'_>, recovery: &Recovery) -> Result<CommandReply, Reject> {
     if step.group_id.is_meta() {
         let line = if recovery.nodes.is_empty() {
             audit::describe_recovery(recovery.node_id, &node::remove_all_nodes_except(step, recovery.node_id)?)
@@ -60,7 +59,7 @@ pub(crate) fn apply_recovery<R: Rows>(step: &mut Step<'_, R>, recovery: &Recover
     Ok(done())
 }
 
-fn record_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
+fn record_restore(step: &mut Step<'_>, recovery: &Recovery) {
     // This is refused only in a cluster that never finished its first start, which has no clients.
     if cluster::raise_feature_level(step, FeatureLevel { level: RESTORES_LEVEL }).is_err() {
         return;
@@ -73,10 +72,7 @@ fn record_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
 
 /// Stores the signed notice of a restore without verifying it. Only devices can verify it, because the state machine
 /// does not have the certificate authority's key.
-pub(crate) fn put_restore_notice<R: Rows>(
-    step: &mut Step<'_, R>,
-    put: &RestoreNoticePut,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn put_restore_notice(step: &mut Step<'_>, put: &RestoreNoticePut) -> Result<CommandReply, Reject> {
     let notice = put.notice.clone().unwrap_or_default();
     let current = current_history_id(&step.group);
     let Some(restore) = step.group.restores.iter_mut().find(|restore| restore.history == notice.history) else {
@@ -157,8 +153,8 @@ fn first_reused_sequence(group: &GroupRow, room: &RoomRow, end: u64, history: u6
 
 /// Returns whether `position` certainly still names the entry that the client read, although a restore or a rollback can
 /// reuse sequences. `end` is the first sequence that has not been passed to [`record_first_entry_after_restore`] yet.
-pub(crate) fn is_position_valid<R: Rows>(
-    step: &Step<'_, R>,
+pub(crate) fn is_position_valid(
+    step: &Step<'_>,
     (id, room): (RoomId, &RoomRow),
     end: u64,
     position: &Position,
@@ -175,7 +171,7 @@ pub(crate) fn is_position_valid<R: Rows>(
         && !dated.is_some_and(is_rolled_back)
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the time of the last restore or recovery in milliseconds since the Unix epoch, or 0 if there was none.
     /// The value is the same in all Raft groups, and serves as that restore's id (the *history id*).
     pub fn restored_ms(&self) -> u64 {

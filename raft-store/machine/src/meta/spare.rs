@@ -19,12 +19,11 @@ use crate::meta::cluster::validate_node;
 use crate::meta::node::{self, desired_state, id_of, is_wanted_member, name_of, without_spares};
 use crate::meta::{audit, user};
 use crate::request::run_audited_once;
-use crate::rows::Rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Adds a new cluster's first admin, and registers the spare identities with which its nodes can rejoin after losing a
 /// disk. Users are never deleted, so this takes effect at most once.
-pub(crate) fn add_first_admin<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFound) -> Result<CommandReply, Reject> {
+pub(crate) fn add_first_admin(step: &mut Step<'_>, found: &ClusterFound) -> Result<CommandReply, Reject> {
     let (from, to) = range_of_kind(ordinal::USER);
     if !step.rows.scan(&from, &to, 1).is_empty() {
         return Ok(done());
@@ -42,7 +41,7 @@ pub(crate) fn add_first_admin<R: Rows>(step: &mut Step<'_, R>, found: &ClusterFo
     Ok(added)
 }
 
-pub(crate) fn set_spares<R: Rows>(step: &mut Step<'_, R>, set: &SparesSet) -> Result<CommandReply, Reject> {
+pub(crate) fn set_spares(step: &mut Step<'_>, set: &SparesSet) -> Result<CommandReply, Reject> {
     run_audited_once(step, set, |step| {
         user::require_admin_actor(step.rows, &set.actor)?;
         register_spares(step, &set.nodes)?;
@@ -51,7 +50,7 @@ pub(crate) fn set_spares<R: Rows>(step: &mut Step<'_, R>, set: &SparesSet) -> Re
 }
 
 /// Replaces the spare identities of the nodes in `lists`. If any list is invalid, nothing changes.
-fn register_spares<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Result<(), Reject> {
+fn register_spares(step: &mut Step<'_>, lists: &[NodeSpares]) -> Result<(), Reject> {
     let before = node::read_all_nodes(step.rows);
     let is_spent = |id: u64| before.iter().any(|row| id_of(row) == id || row.withdrawn_spares.contains(&id));
     let mut changed = BTreeMap::new();
@@ -89,10 +88,7 @@ fn register_spares<R: Rows>(step: &mut Step<'_, R>, lists: &[NodeSpares]) -> Res
 
 /// Replaces a node that has lost its disk with one of its spare identities (a new node id and new keys). The audit log
 /// does not record refusals, because the node retries until it succeeds.
-pub(crate) fn replace_node_with_spare<R: Rows>(
-    step: &mut Step<'_, R>,
-    heal: &NodeHeal,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn replace_node_with_spare(step: &mut Step<'_>, heal: &NodeHeal) -> Result<CommandReply, Reject> {
     let spare = heal.spare.clone().unwrap_or_default();
     let id = spare.node_id;
     let rows = node::read_all_nodes(step.rows);

@@ -25,11 +25,11 @@ pub const LOCAL_ACTOR: &str = "local";
 /// Number of users that one scan reads in the search for another active admin.
 const ROWS_PER_SCAN: usize = 256;
 
-pub(crate) fn add_user<R: Rows>(step: &mut Step<'_, R>, add: UserAdd) -> Result<CommandReply, Reject> {
+pub(crate) fn add_user(step: &mut Step<'_>, add: UserAdd) -> Result<CommandReply, Reject> {
     run_audited_once(step, &add, |step| add_new_user(step, &add))
 }
 
-fn add_new_user<R: Rows>(step: &mut Step<'_, R>, add: &UserAdd) -> Result<CommandReply, Reject> {
+fn add_new_user(step: &mut Step<'_>, add: &UserAdd) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&add.handle)?;
     check_handle_not_reserved(&handle)?;
     parse_public_key(&add.user_key, "user key")?;
@@ -54,12 +54,7 @@ pub(crate) fn check_handle_not_reserved(handle: &Handle) -> Result<(), Reject> {
 }
 
 /// Stores a new active user. The handle must not be in use.
-pub(crate) fn insert_active_user<R: Rows>(
-    step: &mut Step<'_, R>,
-    handle: Handle,
-    user_key: Bytes,
-    role: UserRole,
-) -> CommandReply {
+pub(crate) fn insert_active_user(step: &mut Step<'_>, handle: Handle, user_key: Bytes, role: UserRole) -> CommandReply {
     let user = User {
         handle: handle.to_string(),
         user_key,
@@ -71,11 +66,11 @@ pub(crate) fn insert_active_user<R: Rows>(
     store_user(step, handle, user, true)
 }
 
-pub(crate) fn change_user<R: Rows>(step: &mut Step<'_, R>, change: UserChange) -> Result<CommandReply, Reject> {
+pub(crate) fn change_user(step: &mut Step<'_>, change: UserChange) -> Result<CommandReply, Reject> {
     run_audited_once(step, &change, |step| change_existing_user(step, &change))
 }
 
-fn change_existing_user<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) -> Result<CommandReply, Reject> {
+fn change_existing_user(step: &mut Step<'_>, change: &UserChange) -> Result<CommandReply, Reject> {
     let handle: Handle = parse(&change.handle)?;
     let role = UserRole::try_from(change.role).map_err(|_| invalid(format!("user role {}: unknown", change.role)))?;
     let status =
@@ -109,13 +104,13 @@ fn change_existing_user<R: Rows>(step: &mut Step<'_, R>, change: &UserChange) ->
     Ok(store_user(step, handle, user, false))
 }
 
-pub(crate) fn rekey_user<R: Rows>(step: &mut Step<'_, R>, rekey: UserRekey) -> Result<CommandReply, Reject> {
+pub(crate) fn rekey_user(step: &mut Step<'_>, rekey: UserRekey) -> Result<CommandReply, Reject> {
     run_audited_once(step, &rekey, |step| rekey_existing_user(step, &rekey))
 }
 
 /// Replaces a user's key, and revokes the user. Each shard deletes the devices of the old key when it learns of the
 /// change (`device::replace_user_key`); only then is the user reinstated.
-fn rekey_existing_user<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
+fn rekey_existing_user(step: &mut Step<'_>, rekey: &UserRekey) -> Result<CommandReply, Reject> {
     require_admin_actor(step.rows, &rekey.actor)?;
     let admin = find_user(step.rows, &rekey.actor).ok_or_else(|| {
         reject(ErrorCode::Forbidden, "change of a key: it takes an admin who signs it, and the local socket has no key")
@@ -156,7 +151,7 @@ fn rekey_existing_user<R: Rows>(step: &mut Step<'_, R>, rekey: &UserRekey) -> Re
 
 /// Checks that `actor` is the local socket, or an active admin at this point in the log. An admin may have lost the
 /// role since the command was proposed.
-pub(crate) fn require_admin_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), Reject> {
+pub(crate) fn require_admin_actor(rows: &dyn Rows, actor: &str) -> Result<(), Reject> {
     let allowed = actor == LOCAL_ACTOR || find_user(rows, actor).is_some_and(|user| is_active_admin(&user));
     require(allowed, || {
         let actor: String = actor.chars().take(80).collect();
@@ -165,12 +160,12 @@ pub(crate) fn require_admin_actor<R: Rows>(rows: &R, actor: &str) -> Result<(), 
 }
 
 /// Reads the user with this handle, or returns `None` if there is none.
-pub(crate) fn find_user<R: Rows>(rows: &R, handle: &str) -> Option<User> {
+pub(crate) fn find_user(rows: &dyn Rows, handle: &str) -> Option<User> {
     rows::get::<UserRow>(rows, &Key::User(handle))?.user
 }
 
 /// Reads the user with this handle. Fails with `UserNotFound` if there is none.
-pub(crate) fn require_user<R: Rows>(rows: &R, handle: &Handle) -> Result<User, Reject> {
+pub(crate) fn require_user(rows: &dyn Rows, handle: &Handle) -> Result<User, Reject> {
     find_user(rows, handle.as_str()).ok_or_else(|| {
         reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
     })
@@ -180,7 +175,7 @@ pub(crate) fn is_active_admin(user: &User) -> bool {
     user.role() == UserRole::Admin && user.status() == UserStatus::Active
 }
 
-fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
+fn has_other_admin(rows: &dyn Rows, except: &str) -> bool {
     let (mut from, to) = key::range_of_kind(ordinal::USER);
     loop {
         let page = rows.scan(&from, &to, ROWS_PER_SCAN);
@@ -193,7 +188,7 @@ fn has_other_admin<R: Rows>(rows: &R, except: &str) -> bool {
     }
 }
 
-fn store_user<R: Rows>(step: &mut Step<'_, R>, handle: Handle, user: User, created: bool) -> CommandReply {
+fn store_user(step: &mut Step<'_>, handle: Handle, user: User, created: bool) -> CommandReply {
     let was_admin = find_user(step.rows, handle.as_str()).is_some_and(|before| is_active_admin(&before));
     rows::put(step.rows, &Key::User(handle.as_str()), &UserRow { user: Some(user.clone()) });
     if was_admin {

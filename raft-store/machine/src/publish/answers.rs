@@ -84,7 +84,7 @@ impl Answers {
     }
 
     /// Looks up the earlier answer to a message number, and compares `digest` with that of the original message.
-    pub(crate) fn look_up<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> PriorAnswer {
+    pub(crate) fn look_up(&mut self, rows: &dyn Rows, number: u64, digest: u32) -> PriorAnswer {
         let page = page_of(number);
         let found = self.page(rows, page);
         let at = (number - first_number_of(page)) as usize * DIGEST_BYTES;
@@ -97,7 +97,7 @@ impl Answers {
 
     /// Remembers the result of the producer's next publish, and the message's checksum `digest`, in order to answer
     /// retries.
-    pub(crate) fn record_answer<R: Rows>(&mut self, rows: &R, run: AnswerRun, digest: u32) {
+    pub(crate) fn record_answer(&mut self, rows: &dyn Rows, run: AnswerRun, digest: u32) {
         let (number, page) = (run.first_number, page_of(run.first_number));
         if number == first_number_of(page) && page > PAGES_KEPT {
             self.retire_page(rows, page - PAGES_KEPT);
@@ -109,7 +109,7 @@ impl Answers {
 
     /// Deletes an old page of a producer's publish results with its checksums, and moves the results to page 0. Page 0
     /// keeps only the newest [`OLDEST_PAGE_RUNS_MAX`] ranges of consecutive results.
-    fn retire_page<R: Rows>(&mut self, rows: &R, page: u64) {
+    fn retire_page(&mut self, rows: &dyn Rows, page: u64) {
         let runs = std::mem::take(&mut self.page(rows, page).runs);
         self.pages.remove(&page);
         self.retired.push(page);
@@ -119,7 +119,7 @@ impl Answers {
         oldest.runs.drain(..excess);
     }
 
-    fn page<R: Rows>(&mut self, rows: &R, page: u64) -> &mut AnswerPage {
+    fn page(&mut self, rows: &dyn Rows, page: u64) -> &mut AnswerPage {
         let key = Key::Answers(self.room, self.producer, page);
         self.pages.entry(page).or_insert_with(|| {
             let row: AnswersRow = rows::get(rows, &key).unwrap_or_default();
@@ -128,7 +128,7 @@ impl Answers {
     }
 
     /// Writes the changed pages of the producer's publish results, and deletes the pages that have become too old.
-    pub(crate) fn flush<R: Rows>(self, rows: &mut R) {
+    pub(crate) fn flush(self, rows: &mut dyn Rows) {
         for page in self.retired {
             rows::delete(rows, &Key::Answers(self.room, self.producer, page));
         }
@@ -172,7 +172,7 @@ impl AnswerPage {
 }
 
 /// Deletes all publish results that were remembered to answer a producer's retries.
-pub(crate) fn delete_answers<R: Rows>(rows: &mut R, room: RoomId, producer: ProducerId) {
+pub(crate) fn delete_answers(rows: &mut dyn Rows, room: RoomId, producer: ProducerId) {
     let (from, to) = range_of_answers(room, producer);
     for (key, _) in rows.scan(&from, &to, usize::MAX) {
         rows.delete(&key);
@@ -181,7 +181,7 @@ pub(crate) fn delete_answers<R: Rows>(rows: &mut R, room: RoomId, producer: Prod
 
 /// Reads all remembered answers of a producer and the checksums of their messages, in ascending order of message
 /// number.
-pub(crate) fn read_all_answers<R: Rows>(rows: &R, room: RoomId, producer: ProducerId) -> (Vec<AnswerRun>, Vec<u8>) {
+pub(crate) fn read_all_answers(rows: &dyn Rows, room: RoomId, producer: ProducerId) -> (Vec<AnswerRun>, Vec<u8>) {
     let (from, to) = range_of_answers(room, producer);
     let (mut runs, mut digests) = (Vec::new(), Vec::new());
     for (key, value) in rows.scan(&from, &to, usize::MAX) {

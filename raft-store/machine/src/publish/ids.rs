@@ -93,12 +93,12 @@ impl ScopedId<'_> {
     }
 
     /// Reads the row of this message id, or returns `None` if the room does not remember the id.
-    pub(crate) fn find<R: Rows>(&self, rows: &R) -> Option<MessageIdRow> {
+    pub(crate) fn find(&self, rows: &dyn Rows) -> Option<MessageIdRow> {
         self.hashes().find_map(|hash| rows::get(rows, &Key::MessageId(self.room, hash)))
     }
 
     /// Returns whether the room has stored the message with this id.
-    pub(super) fn is_stored<R: Rows>(&self, rows: &R) -> bool {
+    pub(super) fn is_stored(&self, rows: &dyn Rows) -> bool {
         self.find(rows).is_some_and(|row| row.batch.is_none_or(|batch| self.sent.batch_index < batch.stored))
     }
 
@@ -119,7 +119,7 @@ impl ScopedId<'_> {
 
     /// Checks the id of a message that would be stored at `next`, and records the id if it is new. `crc` is `None` for
     /// an encrypted message, whose bytes differ on every attempt.
-    pub(super) fn claim<R: Rows>(&self, step: &mut Step<'_, R>, crc: Option<u32>, next: Sequence) -> IdVerdict {
+    pub(super) fn claim(&self, step: &mut Step<'_>, crc: Option<u32>, next: Sequence) -> IdVerdict {
         let index = self.sent.batch_index;
         let row = self.find(step.rows);
         let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
@@ -166,14 +166,14 @@ impl ScopedId<'_> {
 
     /// Below [`IDS_LEVEL`], clients deduplicate a message by sending it through a producer that stands in for its id.
     /// Returns that producer, if the room still remembers it.
-    fn legacy_producer<R: Rows>(&self, rows: &R) -> Option<(ProducerId, ProducerRow)> {
+    fn legacy_producer(&self, rows: &dyn Rows) -> Option<(ProducerId, ProducerRow)> {
         let producer = ProducerId::from_bytes(&self.sent.producer_id).ok()?;
         Some((producer, rows::get(rows, &Key::Producer(self.room, producer))?))
     }
 
     /// Returns the earlier result for this message if it was stored before the cluster supported message ids. Clients
     /// then sent it as the first message of a producer that stood in for the id.
-    fn find_legacy_producer_answer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
+    fn find_legacy_producer_answer(&self, rows: &dyn Rows, crc: Option<u32>) -> Option<PriorAnswer> {
         let (producer, _) = self.legacy_producer(rows)?;
         let stored =
             answers::read_all_answers(rows, self.room, producer).0.into_iter().find(|run| run.reject.is_empty())?;
@@ -184,7 +184,7 @@ impl ScopedId<'_> {
     /// Returns the earlier result for this message of a batch if it was stored before the cluster supported batch ids.
     /// Clients then gave each message an id of its own ([`line_id`]), or sent the batch through a producer that stood
     /// in for the id.
-    fn find_legacy_batch_answer<R: Rows>(&self, rows: &R, crc: Option<u32>) -> Option<PriorAnswer> {
+    fn find_legacy_batch_answer(&self, rows: &dyn Rows, crc: Option<u32>) -> Option<PriorAnswer> {
         let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
         if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
             let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
@@ -203,7 +203,7 @@ impl ScopedId<'_> {
 
     /// Remembers a new message id, and its alternative id (alias) if it has one, by storing `row` under both. Also
     /// schedules their expiry.
-    pub(crate) fn remember<R: Rows>(&self, step: &mut Step<'_, R>, row: &MessageIdRow) {
+    pub(crate) fn remember(&self, step: &mut Step<'_>, row: &MessageIdRow) {
         for hash in self.hashes() {
             rows::put(step.rows, &Key::MessageId(self.room, hash), row);
 
@@ -249,20 +249,20 @@ fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
 }
 
 /// Returns the log time at which a room's oldest page of message ids expires.
-fn oldest_page_expiry_ms<R: Rows>(step: &Step<'_, R>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
+fn oldest_page_expiry_ms(step: &Step<'_>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
     let limit = if step.group.message_ids > SHARD_IDS_MAX { ROOM_IDS_MIN } else { ROOM_IDS_MAX };
     let is_surplus = ids.count >= limit + IDS_PER_PAGE as u64 || mutants::is(mutants::IDS_FORGOTTEN_EARLY);
     let lifetime_min_ms = if mutants::is(mutants::IDS_FORGOTTEN_EARLY) { 0 } else { ID_LIFETIME_MIN_MS };
     oldest.last_ms.saturating_add(if is_surplus { lifetime_min_ms } else { ID_LIFETIME_MS })
 }
 
-fn oldest_page<R: Rows>(rows: &R, room: RoomId, ids: &RoomIdsRow) -> Option<IdPageRow> {
+fn oldest_page(rows: &dyn Rows, room: RoomId, ids: &RoomIdsRow) -> Option<IdPageRow> {
     rows::get(rows, &Key::IdPage(room, ids.first_page))
 }
 
 /// Stores the count of a room's message ids and the time of their next expiry check, or deletes that row if no id is
 /// left. A scheduled check is only ever moved earlier, because an early check is harmless.
-fn save_id_summary<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomIdsRow) {
+fn save_id_summary(step: &mut Step<'_>, room: RoomId, mut ids: RoomIdsRow) {
     let Some(oldest) = oldest_page(step.rows, room, &ids) else { return rows::delete(step.rows, &Key::RoomIds(room)) };
     let due_ms = oldest_page_expiry_ms(step, &ids, &oldest);
     if ids.due_ms == 0 || due_ms < ids.due_ms {
@@ -276,7 +276,7 @@ fn save_id_summary<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut ids: RoomI
 }
 
 /// Deletes the pages of message ids that have expired.
-pub(crate) fn delete_expired_ids<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn delete_expired_ids(step: &mut Step<'_>) {
     let (from, _) = range_of_kind(ordinal::IDS_DUE);
     let to = Key::IdsDue(step.expiry_clock_ms().saturating_add(1), RoomId([0; 16])).encode();
     let mut pages_left = PAGES_PER_TICK_MAX;
@@ -296,7 +296,7 @@ pub(crate) fn delete_expired_ids<R: Rows>(step: &mut Step<'_, R>) {
     }
 }
 
-fn delete_oldest_page<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut RoomIdsRow, page: &IdPageRow) {
+fn delete_oldest_page(step: &mut Step<'_>, room: RoomId, ids: &mut RoomIdsRow, page: &IdPageRow) {
     let (hashes, _) = page.hashes.as_chunks();
     hashes.iter().for_each(|hash| rows::delete(step.rows, &Key::MessageId(room, *hash)));
     rows::delete(step.rows, &Key::IdPage(room, ids.first_page));
@@ -306,11 +306,11 @@ fn delete_oldest_page<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ids: &mut R
     step.group.message_ids -= hashes.len() as u64;
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Looks up the id of a user's message, batch or file. Call it only on a shard.
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
         let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
-        let Some(row) = id.find(&self.rows) else { return FoundId::default() };
+        let Some(row) = id.find(self.rows()) else { return FoundId::default() };
         let content = id.compare_content(&row, None).into();
         let single = PartRun { first_sequence: row.sequence, count: 1 };
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
@@ -319,26 +319,26 @@ impl<R: Rows> Machine<R> {
     /// Returns whether a room has space to remember more message ids. A room runs out of space only if its ids are too
     /// young to be deleted, that is, younger than [`MESSAGE_ID_LIFETIME_MIN`]. Call it only on a shard.
     pub fn takes_ids(&self, room: RoomId) -> bool {
-        rows::get::<RoomIdsRow>(&self.rows, &Key::RoomIds(room))
+        rows::get::<RoomIdsRow>(self.rows(), &Key::RoomIds(room))
             .is_none_or(|ids| ids.count < ROOM_IDS_MAX + ROOM_IDS_EXCESS_MAX)
     }
 
     /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Call it only on a
     /// shard.
     pub fn ids_reach_ms(&self, room: RoomId, now_ms: u64) -> u64 {
-        let ids: RoomIdsRow = rows::get(&self.rows, &Key::RoomIds(room)).unwrap_or_default();
+        let ids: RoomIdsRow = rows::get(self.rows(), &Key::RoomIds(room)).unwrap_or_default();
         now_ms.saturating_sub(ids.forgotten_ms).min(ID_LIFETIME_MS)
     }
 }
 
 /// Checks that each room's stored list of message ids matches the ids' own rows, and that each room with ids has
 /// exactly one scheduled expiry check.
-pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result<(), String> {
-    let rows = &machine.rows;
+pub(crate) fn check_invariants(machine: &Machine) -> Result<(), String> {
+    let rows = machine.rows();
     let mut listed = 0;
     let mut pages = 0;
     let mut rooms = 0;
-    check_each_row::<_, RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
+    check_each_row::<RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
         let Key::RoomIds(room) = key else { return Ok(()) };
         ensure(rows::exists(rows, &Key::IdsDue(ids.due_ms, room)), || "it has no deadline".into())?;
         let page_count = ids.count.div_ceil(IDS_PER_PAGE as u64);

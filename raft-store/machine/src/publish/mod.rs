@@ -49,10 +49,7 @@ use crate::room::timeline::{Appender, Sender};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
 
-pub(crate) fn apply_publish_batch<R: Rows>(
-    step: &mut Step<'_, R>,
-    batch: PublishBatch,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_publish_batch(step: &mut Step<'_>, batch: PublishBatch) -> Result<CommandReply, Reject> {
     let mut groups = vec![GroupOutcome::default(); batch.groups.len()];
     let mut cache = BatchCache::default();
     for (at, group) in ordered_groups(batch.groups) {
@@ -79,7 +76,7 @@ struct CachedRoom {
 }
 
 impl BatchCache {
-    fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
+    fn flush(self, step: &mut Step<'_>) {
         let mut budget = retention::DeletionBudget::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
             room.pending_skips.flush(step, (id, &room.row));
@@ -107,11 +104,7 @@ fn ordered_groups(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     groups
 }
 
-fn apply_publish_group<R: Rows>(
-    step: &mut Step<'_, R>,
-    cache: &mut BatchCache,
-    group: PublishGroup,
-) -> Vec<PublishOutcome> {
+fn apply_publish_group(step: &mut Step<'_>, cache: &mut BatchCache, group: PublishGroup) -> Vec<PublishOutcome> {
     let (first_number, count) = (group.first_number, group.messages.len() as u32);
     match GroupPublisher::open(step, cache, &group) {
         Ok(publishing) => publishing.publish_messages(step, first_number, group.messages),
@@ -159,7 +152,7 @@ impl PublisherIds {
 }
 
 impl<'a> GroupPublisher<'a> {
-    fn open<R: Rows>(step: &mut Step<'_, R>, cache: &'a mut BatchCache, group: &PublishGroup) -> Result<Self, Reject> {
+    fn open(step: &mut Step<'_>, cache: &'a mut BatchCache, group: &PublishGroup) -> Result<Self, Reject> {
         let ids = PublisherIds::from_publish_group(group)?;
         let room = match cache.rooms.entry(ids.room) {
             Entry::Occupied(room) => room.into_mut(),
@@ -195,9 +188,9 @@ impl<'a> GroupPublisher<'a> {
         })
     }
 
-    fn publish_messages<R: Rows>(
+    fn publish_messages(
         mut self,
-        step: &mut Step<'_, R>,
+        step: &mut Step<'_>,
         first_number: u64,
         messages: Vec<OutgoingMessage>,
     ) -> Vec<PublishOutcome> {
@@ -212,7 +205,7 @@ impl<'a> GroupPublisher<'a> {
         self.outcomes
     }
 
-    fn process_message<R: Rows>(&mut self, step: &mut Step<'_, R>, number: u64, message: OutgoingMessage) -> Outcome {
+    fn process_message(&mut self, step: &mut Step<'_>, number: u64, message: OutgoingMessage) -> Outcome {
         let content = producer::content_checksum(signature::comparable_headers(&self.room.row, &message), &message);
         let digest = producer::extend_checksum_with_id(content, message.id.as_deref());
         if let Some(known) = self.producer.look_up(step.rows, number, digest) {
@@ -281,12 +274,7 @@ impl<'a> GroupPublisher<'a> {
         Outcome::Stored(Stored { first_sequence: sequence.0 })
     }
 
-    fn check_upload<R: Rows>(
-        &self,
-        step: &Step<'_, R>,
-        upload: Upload,
-        message: &OutgoingMessage,
-    ) -> Result<(), Reject> {
+    fn check_upload(&self, step: &Step<'_>, upload: Upload, message: &OutgoingMessage) -> Result<(), Reject> {
         // Earlier parts in the appender are in the file's row already.
         let added = match message.part {
             true => Amount { entries: 1, bytes: message.body.len() as u64 },
@@ -296,22 +284,22 @@ impl<'a> GroupPublisher<'a> {
         files::check_upload(step.rows, room, (self.ids.user.as_str(), upload), message.part, added)
     }
 
-    fn abandon_upload<R: Rows>(&self, step: &mut Step<'_, R>, upload: Option<Upload>) {
+    fn abandon_upload(&self, step: &mut Step<'_>, upload: Option<Upload>) {
         if let Some(upload) = upload {
             files::abandon_upload(step, self.ids.room, (self.ids.user.as_str(), upload.id));
         }
     }
 
     /// Rejects the producer's next message. The rejection still consumes its message number.
-    fn reject_message<R: Rows>(&mut self, step: &Step<'_, R>, reject: Reject, digest: u32) -> Outcome {
+    fn reject_message(&mut self, step: &Step<'_>, reject: Reject, digest: u32) -> Outcome {
         self.producer.record_rejection(step.rows, &reject.code, digest);
         Outcome::Reject(reject)
     }
 
     /// Answers a message whose id the room already knows with the `sequence` of the original, without storing it again.
-    fn answer_duplicate<R: Rows>(
+    fn answer_duplicate(
         &mut self,
-        step: &Step<'_, R>,
+        step: &Step<'_>,
         sequence: Sequence,
         digest: u32,
         sealed: Option<&SealedBody>,
@@ -326,11 +314,7 @@ impl<'a> GroupPublisher<'a> {
 
     /// Checks whether the message may be stored. In an encrypted room, returns the decoded envelope of its encrypted
     /// body.
-    fn validate_message<R: Rows>(
-        &mut self,
-        step: &Step<'_, R>,
-        message: &OutgoingMessage,
-    ) -> Result<Option<SealedBody>, Reject> {
+    fn validate_message(&mut self, step: &Step<'_>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
         if let Some(reject) = &self.denied {
             return Err(reject.clone());
         }
@@ -375,12 +359,12 @@ impl<'a> GroupPublisher<'a> {
     }
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns for each message of `group` whether it is a duplicate, because its number was already answered or its id
     /// is known. Duplicates would not be stored. Call it only on a shard.
     pub fn repeats(&self, group: &PublishGroup) -> Vec<bool> {
         let Ok(ids) = PublisherIds::from_publish_group(group) else { return vec![false; group.messages.len()] };
-        let producer: Option<ProducerRow> = rows::get(&self.rows, &Key::Producer(ids.room, ids.producer));
+        let producer: Option<ProducerRow> = rows::get(self.rows(), &Key::Producer(ids.room, ids.producer));
         let last_number = producer.map_or(0, |producer| producer.last_number);
         let is_repeat = |(message, number): (&OutgoingMessage, u64)| {
             let id = message.id.as_deref().map(|sent| ScopedId {
@@ -389,7 +373,7 @@ impl<R: Rows> Machine<R> {
                 kind: IdKind::Message,
                 sent,
             });
-            number <= last_number || id.is_some_and(|id| id.is_stored(&self.rows))
+            number <= last_number || id.is_some_and(|id| id.is_stored(self.rows()))
         };
         group.messages.iter().zip(group.first_number..).map(is_repeat).collect()
     }
@@ -402,15 +386,15 @@ impl<R: Rows> Machine<R> {
         let mut keys = KeyringUseCache::default();
         messages
             .iter()
-            .map(|message| check_message(&self.rows, &group, (room, &row), device, &mut keys, message).err())
+            .map(|message| check_message(self.rows(), &group, (room, &row), device, &mut keys, message).err())
             .collect()
     }
 }
 
 /// Checks a message's size, that it has a signature if the room requires one, and that it is encrypted with current
 /// keys. In an encrypted room, returns the decoded envelope of its body.
-fn check_message<R: Rows>(
-    rows: &R,
+fn check_message(
+    rows: &dyn Rows,
     group: &GroupRow,
     (id, room): (RoomId, &RoomRow),
     device: DeviceId,
@@ -443,7 +427,7 @@ fn ephemeral_room_error(ids: &PublisherIds) -> Reject {
 }
 
 /// Checks that the sender may publish at this point in the log.
-fn check_publish_access<R: Rows>(rows: &R, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
+fn check_publish_access(rows: &dyn Rows, ids: &PublisherIds, room: &RoomRow) -> Result<(), Reject> {
     let access = access::rights_in_room(rows, ids.room, room, ids.user.as_str());
     require(!access.any() || !closing::is_closed(room), || room_closed_error(room))?;
     match access.publish {
@@ -464,8 +448,8 @@ fn check_producer_owner(producer: &Producer, ids: &PublisherIds, denied: Option<
 
 /// Loads the producer of a publish group. If it is unknown, opens a new one, which requires message number 1 and a room
 /// that is not removed.
-fn load_or_open_producer<R: Rows>(
-    step: &mut Step<'_, R>,
+fn load_or_open_producer(
+    step: &mut Step<'_>,
     ids: &PublisherIds,
     group: &PublishGroup,
     (denied, is_closed): (Option<&Reject>, bool),

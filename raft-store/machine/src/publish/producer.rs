@@ -60,7 +60,7 @@ impl Producer {
     }
 
     /// Looks up the earlier answer to a message number. Returns `None` if the number has not been answered yet.
-    pub(crate) fn look_up<R: Rows>(&mut self, rows: &R, number: u64, digest: u32) -> Option<PriorAnswer> {
+    pub(crate) fn look_up(&mut self, rows: &dyn Rows, number: u64, digest: u32) -> Option<PriorAnswer> {
         (number <= self.row.last_number).then(|| self.answers.look_up(rows, number, digest))
     }
 
@@ -77,9 +77,9 @@ impl Producer {
 
     /// Records that the producer's next message was stored at `sequence`. If `sealed` is given, also records the
     /// message's Megolm session and index.
-    pub(crate) fn record_stored<R: Rows>(
+    pub(crate) fn record_stored(
         &mut self,
-        rows: &R,
+        rows: &dyn Rows,
         sequence: Sequence,
         digest: u32,
         sealed: Option<SealedBody>,
@@ -92,17 +92,17 @@ impl Producer {
     }
 
     /// Records that the producer's next message was a duplicate, by its id, of the message at `sequence`.
-    pub(crate) fn record_duplicate<R: Rows>(&mut self, rows: &R, sequence: Sequence, digest: u32) {
+    pub(crate) fn record_duplicate(&mut self, rows: &dyn Rows, sequence: Sequence, digest: u32) {
         self.record_answer(rows, sequence.0, "", digest);
         self.row.has_repeated = true;
     }
 
     /// Records a rejected publish. It still consumes the producer's next message number.
-    pub(crate) fn record_rejection<R: Rows>(&mut self, rows: &R, code: &str, digest: u32) {
+    pub(crate) fn record_rejection(&mut self, rows: &dyn Rows, code: &str, digest: u32) {
         self.record_answer(rows, 0, code, digest);
     }
 
-    fn record_answer<R: Rows>(&mut self, rows: &R, first_sequence: u64, reject: &str, digest: u32) {
+    fn record_answer(&mut self, rows: &dyn Rows, first_sequence: u64, reject: &str, digest: u32) {
         let run = AnswerRun { first_number: self.next_number(), count: 1, first_sequence, reject: reject.into() };
         self.answers.record_answer(rows, run, digest);
         self.row.last_number += 1;
@@ -110,7 +110,7 @@ impl Producer {
     }
 
     /// Writes the producer and its answers if they changed.
-    pub(crate) fn flush<R: Rows>(mut self, step: &mut Step<'_, R>) {
+    pub(crate) fn flush(mut self, step: &mut Step<'_>) {
         if self.is_changed {
             self.row.used_ms = step.now();
             if mutants::is(mutants::NOISE_IN_A_ROW) {
@@ -155,8 +155,8 @@ pub(crate) fn extend_checksum_with_id(content: u32, id: Option<&MessageId>) -> u
 
 /// Checks that a publish group may open a new producer: it starts at number 1, its opening time is recent, and its user
 /// is below the limit of producers.
-pub(crate) fn check_may_open_producer<R: Rows>(
-    step: &Step<'_, R>,
+pub(crate) fn check_may_open_producer(
+    step: &Step<'_>,
     (room, user, producer): (RoomId, &str, ProducerId),
     &PublishGroup { first_number, opened_ms, producers_max, kept_ms, .. }: &PublishGroup,
 ) -> Result<(), Reject> {
@@ -195,13 +195,13 @@ pub(crate) fn check_may_open_producer<R: Rows>(
     Ok(())
 }
 
-fn count_user_producers<R: Rows>(rows: &R, room: RoomId, user: &str) -> u32 {
+fn count_user_producers(rows: &dyn Rows, room: RoomId, user: &str) -> u32 {
     rows::get::<ProducerCountRow>(rows, &Key::ProducerCount(room, user)).map_or(0, |row| row.count)
 }
 
 /// Opens a new producer, counts it against its user's limit, and schedules its expiry check.
-pub(crate) fn open_producer<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn open_producer(
+    step: &mut Step<'_>,
     (room, producer): (RoomId, ProducerId),
     (user, device): (&str, DeviceId),
     &PublishGroup { opened_ms, kept_ms, .. }: &PublishGroup,
@@ -235,7 +235,7 @@ pub(crate) fn latest_expiry_check_ms(row: &ProducerRow) -> u64 {
 
 /// Deletes a producer that has been unused for its whole lifetime, and otherwise schedules the next check. Only this
 /// function reschedules the check, which saves each publish that work.
-pub(crate) fn expire_producer_if_idle<R: Rows>(step: &mut Step<'_, R>, room: RoomId, producer: ProducerId) {
+pub(crate) fn expire_producer_if_idle(step: &mut Step<'_>, room: RoomId, producer: ProducerId) {
     let key = Key::Producer(room, producer);
     let mut row: ProducerRow = rows::get(step.rows, &key).expect("a deadline has its producer");
     if row.kept_ms != 0
@@ -268,7 +268,7 @@ pub(crate) fn expire_producer_if_idle<R: Rows>(step: &mut Step<'_, R>, room: Roo
 
 /// Returns whether this producer sent its device's newest encrypted message in the room. If the device still publishes
 /// there, the scan usually finds a newer one among the first few producers.
-fn has_newest_encrypted_message<R: Rows>(rows: &R, room: RoomId, row: &ProducerRow) -> bool {
+fn has_newest_encrypted_message(rows: &dyn Rows, room: RoomId, row: &ProducerRow) -> bool {
     if row.sealed_session.is_empty() {
         return false;
     }

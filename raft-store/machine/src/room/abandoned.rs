@@ -15,7 +15,7 @@ use crate::meta::{audit, user};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
-fn working_admins<R: Rows>(rows: &R, room: RoomId) -> Vec<Handle> {
+fn working_admins(rows: &dyn Rows, room: RoomId) -> Vec<Handle> {
     let (from, to) = range_of_room(ordinal::MEMBER, room);
     let working = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(key, row)| {
         let Key::Member(_, user) = Key::parse(&key)? else { return None };
@@ -28,7 +28,7 @@ fn working_admins<R: Rows>(rows: &R, room: RoomId) -> Vec<Handle> {
     working.collect()
 }
 
-fn check_abandoned<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(), Reject> {
+fn check_abandoned(rows: &dyn Rows, room: RoomId, subject: &str) -> Result<(), Reject> {
     let Some(admin) = working_admins(rows, room).into_iter().next() else { return Ok(()) };
     let message =
         format!("room {subject} still has a working admin; ask {admin} to run: unibusctl room remove {subject}");
@@ -38,7 +38,7 @@ fn check_abandoned<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(),
 /// Removes a room in which no admin can sign changes any more. The cluster's metadata group applies the command first,
 /// to check the cluster admin and write the audit entry. Only then is it proposed to the room's shard, so no such
 /// removal goes unaudited.
-pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> Result<CommandReply, Reject> {
+pub(crate) fn remove_room(step: &mut Step<'_>, free: &RoomFree) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&free.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
         user::require_admin_actor(step.rows, &free.actor)?;
@@ -61,15 +61,15 @@ pub(crate) fn remove_room<R: Rows>(step: &mut Step<'_, R>, free: &RoomFree) -> R
     Ok(done())
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// The admins of a room who are not revoked and still have the key that its roster names, ascending. Call it only
     /// on a shard.
     pub fn working_admins(&self, room: RoomId) -> Vec<Handle> {
-        working_admins(&self.rows, room)
+        working_admins(self.rows(), room)
     }
 
     /// Fails if the room still has an admin who can sign changes, and so is not abandoned. Call it only on a shard.
     pub fn check_abandoned(&self, room: RoomId, subject: &str) -> Result<(), Reject> {
-        check_abandoned(&self.rows, room, subject)
+        check_abandoned(self.rows(), room, subject)
     }
 }

@@ -139,20 +139,20 @@ impl Standing {
 
     /// Reads a user's status, role and grants as this group knows them. A shard that has no row for the user assumes an
     /// active member, because nobody else can sign in.
-    pub(crate) fn of<R: Rows>(rows: &R, is_meta: bool, user: &str) -> Self {
+    pub(crate) fn of(rows: &dyn Rows, is_meta: bool, user: &str) -> Self {
         let mut standing = Self { user: user.into(), own: read_access_row(rows, is_meta, user), of_role: Vec::new() };
         standing.load_role_grants(rows, is_meta);
         standing
     }
 
-    fn load_role_grants<R: Rows>(&mut self, rows: &R, is_meta: bool) {
+    fn load_role_grants(&mut self, rows: &dyn Rows, is_meta: bool) {
         self.of_role = read_access_row(rows, is_meta, &Principal::Role(self.role()).to_string()).grants;
     }
 }
 
 /// Reads the grants, status and role of a user or cluster role: the original in the metadata group, or the copy in a
 /// shard. Returns the default if they were never changed.
-pub(crate) fn read_access_row<R: Rows>(rows: &R, is_meta: bool, principal: &str) -> AccessRow {
+pub(crate) fn read_access_row(rows: &dyn Rows, is_meta: bool, principal: &str) -> AccessRow {
     let key = if is_meta { Key::Access(principal) } else { Key::AccessCopy(principal) };
     rows::get(rows, &key).unwrap_or_else(|| default_access(principal))
 }
@@ -207,7 +207,7 @@ impl RoomAccess {
 }
 
 /// Computes the rights of a user in a room of this shard.
-pub(crate) fn rights_in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user: &str) -> RoomAccess {
+pub(crate) fn rights_in_room(rows: &dyn Rows, id: RoomId, room: &RoomRow, user: &str) -> RoomAccess {
     let member: Option<MemberRow> = rows::get(rows, &Key::Member(id, user));
     let mut standing = Standing { user: user.into(), own: read_access_row(rows, false, user), of_role: Vec::new() };
     // Grants to a role give at most what members have (`manage` is granted to users only).
@@ -225,8 +225,8 @@ pub(crate) fn rights_in_room<R: Rows>(rows: &R, id: RoomId, room: &RoomRow, user
 
 /// Refuses a member of an encrypted or signed room whose user key was replaced after they joined. Otherwise a cluster
 /// admin could replace a member's key in order to delete data in that member's name.
-pub(crate) fn check_key_matches_roster<R: Rows>(
-    rows: &R,
+pub(crate) fn check_key_matches_roster(
+    rows: &dyn Rows,
     room: &RoomRow,
     access: &RoomAccess,
     user: &str,

@@ -41,7 +41,7 @@ pub(crate) fn is_closed(room: &RoomRow) -> bool {
 }
 
 /// Marks a room as removed. Retention then deletes its entries.
-pub(crate) fn mark_room_removed<R: Rows>(step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+pub(crate) fn mark_room_removed(step: &mut Step<'_>, id: RoomId, room: &mut RoomRow) {
     if mutants::is(mutants::REMOVAL_IGNORED) {
         return;
     }
@@ -54,8 +54,8 @@ pub(crate) fn mark_room_removed<R: Rows>(step: &mut Step<'_, R>, id: RoomId, roo
 }
 
 /// Deletes the consumers and the state of a removed room, and schedules the deletion of its last rows.
-pub(crate) fn delete_room_contents<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_room_contents(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
@@ -78,8 +78,8 @@ pub(crate) fn is_ready_to_forget(room: &RoomRow, now_ms: u64) -> bool {
 }
 
 /// Deletes the remaining rows of a removed room, and returns whether all are gone. If not, schedules another attempt.
-pub(crate) fn delete_last_rows<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_last_rows(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) -> bool {
@@ -104,10 +104,7 @@ pub(crate) fn delete_last_rows<R: Rows>(
 
 /// Completes the removal of a room (`RoomForget`). In the cluster's metadata group, it deletes the room from the
 /// directory of rooms. In the room's shard, it deletes the reminder to do so (`PendingRemoval`).
-pub(crate) fn forget_in_directory<R: Rows>(
-    step: &mut Step<'_, R>,
-    forget: &RoomForget,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn forget_in_directory(step: &mut Step<'_>, forget: &RoomForget) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&forget.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
         let level = rows::get::<ClusterRow>(step.rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
@@ -127,7 +124,7 @@ pub(crate) fn forget_in_directory<R: Rows>(
 }
 
 /// Reads a room's row. Fails if the room is missing or removed, or if `user` may not manage it.
-pub(crate) fn require_manageable<R: Rows>(rows: &R, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
+pub(crate) fn require_manageable(rows: &dyn Rows, id: RoomId, user: &str) -> Result<RoomRow, Reject> {
     let row: RoomRow = rows::get(rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let access = access::rights_in_room(rows, id, &row, user);
     require(access.any(), || room_not_found(id))?;

@@ -21,25 +21,25 @@ use crate::step::{CommandReply, Step, done};
 
 /// Records that a user of this shard, or one of their devices, was revoked, so that their rooms start a new epoch (a
 /// new generation of encryption keys).
-pub(crate) fn record_revocation<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+pub(crate) fn record_revocation(step: &mut Step<'_>, user: &str) {
     record_pending_epoch_change(step, user, false);
 }
 
 /// Records that a user's devices or status changed without a revocation. The user's rooms that store messages or use
 /// keyrings must then start a new generation of encryption keys (an epoch).
-pub(crate) fn record_reader_change<R: Rows>(step: &mut Step<'_, R>, user: &str) {
+pub(crate) fn record_reader_change(step: &mut Step<'_>, user: &str) {
     if step.has_keyrings_level() {
         let pending: Option<RevocationRow> = rows::get(step.rows, &Key::Revocation(user));
         record_pending_epoch_change(step, user, pending.is_none_or(|pending| pending.only_keyrings));
     }
 }
 
-fn record_pending_epoch_change<R: Rows>(step: &mut Step<'_, R>, user: &str, only_keyrings: bool) {
+fn record_pending_epoch_change(step: &mut Step<'_>, user: &str, only_keyrings: bool) {
     step.group.revocations += 1;
     rows::put(step.rows, &Key::Revocation(user), &RevocationRow { number: step.group.revocations, only_keyrings });
 }
 
-pub(crate) fn apply_epoch_bumps<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBumps) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_epoch_bumps(step: &mut Step<'_>, bumps: &EpochBumps) -> Result<CommandReply, Reject> {
     let user: Handle = parse(&bumps.user)?;
     require_at_most(bumps.room_ids.len(), EPOCH_BUMPS_MAX, "rooms of a revocation")?;
     let rooms = bumps.room_ids.iter().map(|id| RoomId::from_bytes(id).map_err(invalid));
@@ -51,7 +51,7 @@ pub(crate) fn apply_epoch_bumps<R: Rows>(step: &mut Step<'_, R>, bumps: &EpochBu
 
 /// Makes one room start a new generation of encryption keys after `user` or one of their devices was revoked. Does
 /// nothing if the room has already handled this revocation, or if the user has left, which has changed the keys too.
-fn apply_revocation<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation: u64) {
+fn apply_revocation(rows: &mut dyn Rows, id: RoomId, user: &Handle, revocation: u64) {
     let place = Key::Member(id, user.as_str());
     let Some(member) = rows::get::<MemberRow>(rows, &place).filter(|member| member.revocation < revocation) else {
         return;
@@ -66,7 +66,7 @@ fn apply_revocation<R: Rows>(rows: &mut R, id: RoomId, user: &Handle, revocation
 
 /// Starts a new epoch (a new generation of encryption keys) in a room, because the keys with which a user reads have
 /// changed.
-pub(crate) fn start_epoch<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, user: &Handle) {
+pub(crate) fn start_epoch(rows: &mut dyn Rows, id: RoomId, mut room: RoomRow, user: &Handle) {
     room.epoch += 1;
     let bump = EpochBump { epoch: room.epoch, from_sequence: room.next_sequence, user: user.to_string() };
     rows::put(rows, &Key::EpochBump(id, room.epoch), &bump);
@@ -75,8 +75,8 @@ pub(crate) fn start_epoch<R: Rows>(rows: &mut R, id: RoomId, mut room: RoomRow, 
 
 /// Deletes a user's pending revocation after all the user's rooms have switched to new encryption keys. Does nothing if
 /// a later revocation is pending.
-pub(crate) fn clear_pending_revocation<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn clear_pending_revocation(
+    step: &mut Step<'_>,
     settled: &RevocationSettled,
 ) -> Result<CommandReply, Reject> {
     let place = Key::Revocation(&settled.user);

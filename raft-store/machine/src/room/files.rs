@@ -45,7 +45,7 @@ impl Amount {
     }
 }
 
-fn read_file<R: Rows>(rows: &R, room: RoomId, upload: u64) -> Option<FileRow> {
+fn read_file(rows: &dyn Rows, room: RoomId, upload: u64) -> Option<FileRow> {
     rows::get(rows, &Key::File(room, upload))
 }
 
@@ -60,7 +60,7 @@ fn idle_ms_max(file: &FileRow) -> u64 {
 }
 
 /// Stores a file's row, with its next check at `due_ms`, or without one if that is 0.
-fn store_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow, due_ms: u64) {
+fn store_file(rows: &mut dyn Rows, room: RoomId, upload: u64, file: FileRow, due_ms: u64) {
     if file.due_ms != due_ms {
         if file.due_ms != 0 {
             rows::delete(rows, &Key::FileDue(file.due_ms, room, upload));
@@ -74,8 +74,8 @@ fn store_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow, d
 
 /// Checks that an upload may continue with a part, or with its message if `is_part` is false. `added` is the amount
 /// that this adds to the room's spans.
-pub(crate) fn check_upload<R: Rows>(
-    rows: &R,
+pub(crate) fn check_upload(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     (user, upload): (&str, Upload),
     is_part: bool,
@@ -127,8 +127,8 @@ pub(crate) fn file_too_large_error() -> Reject {
 }
 
 /// Records a new part, which [`check_upload`] has accepted.
-pub(crate) fn add_part<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn add_part(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     (user, upload): (&str, Upload),
     sequence: u64,
@@ -150,8 +150,8 @@ pub(crate) fn add_part<R: Rows>(
 
 /// Lets the parts of a file count for retention. `message_sequence` is that of its message, or 0 if it gets none.
 /// [`check_upload`] must have accepted the file.
-pub(crate) fn complete_file<R: Rows>(
-    rows: &mut R,
+pub(crate) fn complete_file(
+    rows: &mut dyn Rows,
     (id, room): (RoomId, &mut RoomRow),
     upload: u64,
     message_sequence: u64,
@@ -166,19 +166,19 @@ pub(crate) fn complete_file<R: Rows>(
 }
 
 /// Drops a user's incomplete file. Does nothing if the user has no such upload.
-pub(crate) fn abandon_upload<R: Rows>(step: &mut Step<'_, R>, room: RoomId, (user, upload): (&str, u64)) {
+pub(crate) fn abandon_upload(step: &mut Step<'_>, room: RoomId, (user, upload): (&str, u64)) {
     if let Some(file) = read_file(step.rows, room, upload).filter(|file| is_uploading_for(file, user)) {
         drop_file(step.rows, room, upload, file);
     }
 }
 
-fn drop_file<R: Rows>(rows: &mut R, room: RoomId, upload: u64, file: FileRow) {
+fn drop_file(rows: &mut dyn Rows, room: RoomId, upload: u64, file: FileRow) {
     // The earliest time is due by every clock.
     store_file(rows, room, upload, FileRow { is_dropped: true, ..file }, 1);
 }
 
 /// Drops the files whose messages lie within `ranges`, and returns the ids of their uploads.
-pub(crate) fn drop_files_named_in<R: Rows>(step: &mut Step<'_, R>, room: RoomId, ranges: &[Range<u64>]) -> Vec<u64> {
+pub(crate) fn drop_files_named_in(step: &mut Step<'_>, room: RoomId, ranges: &[Range<u64>]) -> Vec<u64> {
     let mut uploads = Vec::new();
     for range in ranges.iter().filter(|_| step.group.feature_level >= UPLOADS_LEVEL) {
         let [from, to] = [range.start, range.end].map(|sequence| Key::FileMessage(room, sequence).encode());
@@ -193,7 +193,7 @@ pub(crate) fn drop_files_named_in<R: Rows>(step: &mut Step<'_, R>, room: RoomId,
 }
 
 /// Subtracts the deleted `parts` from their file. The rest is useless without them, so the file is dropped.
-pub(crate) fn subtract_parts<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut RoomRow), parts: &SpanRow) {
+pub(crate) fn subtract_parts(rows: &mut dyn Rows, (id, room): (RoomId, &mut RoomRow), parts: &SpanRow) {
     let mut file = read_file(rows, id, parts.upload).expect("a part has its file");
     file.first_sequence = spans::end_sequence(parts);
     file.parts -= parts.count;
@@ -217,18 +217,13 @@ pub(crate) fn subtract_parts<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut Ro
 }
 
 /// Deletes the parts of a dropped file as far as `budget` allows. The file stays due while it has parts.
-pub(crate) fn delete_parts<R: Rows>(step: &mut Step<'_, R>, id: RoomId, upload: u64, budget: &mut DeletionBudget) {
+pub(crate) fn delete_parts(step: &mut Step<'_>, id: RoomId, upload: u64, budget: &mut DeletionBudget) {
     let mut room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a file has its room");
     delete_parts_in(step, (id, &mut room), upload, budget);
     rows::put(step.rows, &Key::Room(id), &room);
 }
 
-fn delete_parts_in<R: Rows>(
-    step: &mut Step<'_, R>,
-    (id, room): (RoomId, &mut RoomRow),
-    upload: u64,
-    budget: &mut DeletionBudget,
-) {
+fn delete_parts_in(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), upload: u64, budget: &mut DeletionBudget) {
     let file = read_file(step.rows, id, upload).expect("a dropped file has its row");
     let parts = file.first_sequence..file.end_sequence;
     let deletion = gaps::delete_entries(step, (id, room), &[parts], upload, budget);
@@ -243,7 +238,7 @@ fn delete_parts_in<R: Rows>(
 }
 
 /// Drops the uploads that have been silent for too long, and deletes the parts of dropped files.
-pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn delete_due_files(step: &mut Step<'_>) {
     let now_ms = step.expiry_clock_ms();
     let (from, _) = range_of_kind(ordinal::FILE_DUE);
     let to = [&[ordinal::FILE_DUE], &now_ms.saturating_add(1).to_be_bytes()[..]].concat();
@@ -265,7 +260,7 @@ pub(crate) fn delete_due_files<R: Rows>(step: &mut Step<'_, R>) {
 
 /// Lets a work queue keep its *untracked* parts until the jobs before `sequence` are finished.
 /// Older clients and detached uploads store such parts, and any of those jobs may name them.
-pub(crate) fn protect_untracked_parts<R: Rows>(step: &Step<'_, R>, (id, room): (RoomId, &mut RoomRow), sequence: u64) {
+pub(crate) fn protect_untracked_parts(step: &Step<'_>, (id, room): (RoomId, &mut RoomRow), sequence: u64) {
     if !step.has_gaps_level() {
         return;
     }
@@ -275,14 +270,14 @@ pub(crate) fn protect_untracked_parts<R: Rows>(step: &Step<'_, R>, (id, room): (
 }
 
 /// Returns the sequence of the message of a file that is complete and has all its parts, if it has a message.
-pub(crate) fn message_of_whole_file<R: Rows>(rows: &R, id: RoomId, upload: u64) -> Option<u64> {
+pub(crate) fn message_of_whole_file(rows: &dyn Rows, id: RoomId, upload: u64) -> Option<u64> {
     let file = read_file(rows, id, upload).filter(|file| !file.is_dropped)?;
     (file.message_sequence != 0).then_some(file.message_sequence)
 }
 
 /// Deletes the message of a file whose first parts the floor has passed. Consumers that have not finished it miss it.
-pub(crate) fn delete_message_of_cut_file<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_message_of_cut_file(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     sequence: u64,
     is_purge: bool,
@@ -297,7 +292,7 @@ pub(crate) fn delete_message_of_cut_file<R: Rows>(
 }
 
 /// Returns the lowest sequence that the files with a message at or after `sequence` need, or else `sequence`.
-pub(crate) fn first_part_of_files_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), sequence: u64) -> u64 {
+pub(crate) fn first_part_of_files_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), sequence: u64) -> u64 {
     let [from, to] = [sequence, room.next_sequence].map(|sequence| Key::FileMessage(id, sequence).encode());
     let messages = rows.scan(&from, &to, usize::MAX).into_iter();
     let uploads = messages.map(|(key, value)| rows::decode::<FileMessageRow>(&key, value).upload);
@@ -306,8 +301,8 @@ pub(crate) fn first_part_of_files_from<R: Rows>(rows: &R, (id, room): (RoomId, &
 }
 
 /// Drops a file and begins to delete its parts, unless it is whole and has a message at or after `sequence`.
-pub(crate) fn delete_unless_named_from<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_unless_named_from(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     upload: u64,
     sequence: u64,
@@ -322,8 +317,8 @@ pub(crate) fn delete_unless_named_from<R: Rows>(
 
 /// Returns how far a work queue may raise its floor, if all jobs before `finished` are done: not beyond the first part of
 /// a file that is still needed. Looks at no more than `limit` spans.
-pub(crate) fn floor_below_needed_parts<R: Rows>(
-    rows: &R,
+pub(crate) fn floor_below_needed_parts(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     finished: u64,
     limit: usize,
@@ -339,7 +334,7 @@ pub(crate) fn floor_below_needed_parts<R: Rows>(
 }
 
 /// Renews, abandons or detaches an upload.
-pub(crate) fn change_upload<R: Rows>(step: &mut Step<'_, R>, command: &UploadChange) -> Result<CommandReply, Reject> {
+pub(crate) fn change_upload(step: &mut Step<'_>, command: &UploadChange) -> Result<CommandReply, Reject> {
     require(step.has_uploads_level(), || {
         invalid(format!("change an upload: this shard is below feature level {UPLOADS_LEVEL}"))
     })?;
@@ -366,7 +361,8 @@ pub(crate) fn change_upload<R: Rows>(step: &mut Step<'_, R>, command: &UploadCha
         }
         Action::Renew => {
             if let Some(file) = file.filter(|file| !file.is_complete) {
-                rows::put(step.rows, &Key::File(id, upload.id), &FileRow { used_ms: step.now(), ..file });
+                let renewed = FileRow { used_ms: step.now(), ..file };
+                rows::put(step.rows, &Key::File(id, upload.id), &renewed);
             }
         }
         Action::Detach if file.as_ref().is_some_and(|file| file.is_complete) => {}

@@ -14,7 +14,6 @@ use super::retention::{self, DeletionBudget};
 use super::spans::{self, clip, end_sequence};
 use crate::apply::Machine;
 use crate::backlog;
-use crate::rows::Rows;
 use crate::step::Step;
 
 /// Number of entries that one step may look at for each row of its budget. Spans that do not record sizes can hold many
@@ -43,8 +42,8 @@ pub(crate) fn affordable_start(range: Range<u64>, budget: &DeletionBudget) -> Ra
 
 /// Deletes the entries within the ascending `ranges` that belong to `upload`, or to no upload if that is 0. The ranges
 /// must not contain roster events that this selects.
-pub(crate) fn delete_entries<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_entries(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     ranges: &[Range<u64>],
     upload: u64,
@@ -114,13 +113,13 @@ fn push_joining_gaps(spans: &mut Vec<SpanRow>, span: SpanRow) {
     }
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists the deleted ranges above a room's floor that reach into `range`, in ascending order. Each comes with a log
     /// time by which all its entries were stored. Call it only on a shard.
     pub fn gaps(&self, id: RoomId, range: Range<u64>) -> Vec<(Range<u64>, u64)> {
         let Some(room) = self.room(id) else { return Vec::new() };
         let found =
-            spans::read_spans(&self.rows, (id, &room), range.start..range.end.min(room.deleted_below), usize::MAX);
+            spans::read_spans(self.rows(), (id, &room), range.start..range.end.min(room.deleted_below), usize::MAX);
         let gaps = found.iter().filter(|span| span.is_deleted);
         gaps.map(|gap| (gap.first_sequence..end_sequence(gap), gap.last_ms)).collect()
     }

@@ -41,7 +41,7 @@ pub fn is_ephemeral(room: &RoomRow) -> bool {
     room.policy.is_some_and(|policy| !policy.persist)
 }
 
-pub(crate) fn create_room<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -> Result<CommandReply, Reject> {
+pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<CommandReply, Reject> {
     let (event, actor) = (create.event.unwrap_or_default(), create.actor.unwrap_or_default());
     let creation = verify_create(step.cluster, &event, &actor)?;
     let room = creation.room;
@@ -67,7 +67,7 @@ pub(crate) fn create_room<R: Rows>(step: &mut Step<'_, R>, create: RoomCreate) -
     Ok(room_reply(room, true))
 }
 
-fn first_event_hash<R: Rows>(rows: &R, room: RoomId) -> Option<[u8; 32]> {
+fn first_event_hash(rows: &dyn Rows, room: RoomId) -> Option<[u8; 32]> {
     let entry = rows::get::<RosterRow>(rows, &Key::Roster(room, 0))?.entry?;
     Some(entry.event?.payload_hash())
 }
@@ -76,7 +76,7 @@ fn room_reply(room: RoomId, created: bool) -> CommandReply {
     CommandReply::Room(RoomReply { room_id: room.to_bytes(), created, shard: 0 })
 }
 
-pub(crate) fn append_roster<R: Rows>(step: &mut Step<'_, R>, append: RosterAppend) -> Result<CommandReply, Reject> {
+pub(crate) fn append_roster(step: &mut Step<'_>, append: RosterAppend) -> Result<CommandReply, Reject> {
     let (event, actor) = (append.event.unwrap_or_default(), append.actor.unwrap_or_default());
     let sequence = match verify_roster(step.rows, step.cluster, &event, &actor, step.now())? {
         RosterCheck::Known(sequence) => sequence,
@@ -93,12 +93,7 @@ pub(crate) fn append_roster<R: Rows>(step: &mut Step<'_, R>, append: RosterAppen
     Ok(CommandReply::Roster(RosterReply { sequence: sequence.0 }))
 }
 
-fn apply_roster_change<R: Rows>(
-    step: &mut Step<'_, R>,
-    change: RosterChange,
-    event: Signed,
-    actor: ActorProof,
-) -> Sequence {
+fn apply_roster_change(step: &mut Step<'_>, change: RosterChange, event: Signed, actor: ActorProof) -> Sequence {
     let room = change.room;
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     let was_queue = row.until_acked;
@@ -145,7 +140,7 @@ fn apply_roster_change<R: Rows>(
 }
 
 /// Records the devices that a verified event names as revoked.
-fn record_ended_devices<R: Rows>(step: &mut Step<'_, R>, room: RoomId, event: &RosterEvent) {
+fn record_ended_devices(step: &mut Step<'_>, room: RoomId, event: &RosterEvent) {
     if rows::get::<GroupRow>(step.rows, &Key::Group).is_some_and(|group| group.feature_level >= KEY_ENDS_LEVEL) {
         devices_ended_by(event).for_each(|device| rows::put(step.rows, &Key::EndedDevice(room, device), &()));
     }
@@ -153,8 +148,8 @@ fn record_ended_devices<R: Rows>(step: &mut Step<'_, R>, room: RoomId, event: &R
 
 /// Appends a signed change of members or settings (a roster event) to a room. The event takes the next sequence and is
 /// delivered like a message. It is also stored in the room's list of such events, at the index `height`.
-fn append_roster_event<R: Rows>(
-    step: &mut Step<'_, R>,
+fn append_roster_event(
+    step: &mut Step<'_>,
     room: RoomId,
     row: &mut RoomRow,
     height: u64,
@@ -170,15 +165,15 @@ fn append_roster_event<R: Rows>(
 }
 
 /// Applies retention to the room and writes its row.
-pub(crate) fn save_with_retention<R: Rows>(step: &mut Step<'_, R>, room: RoomId, mut row: RoomRow) {
+pub(crate) fn save_with_retention(step: &mut Step<'_>, room: RoomId, mut row: RoomRow) {
     let mut budget = retention::DeletionBudget::default();
     retention::enforce_and_update_consumers(step, (room, &mut row), &mut budget);
     rows::put(step.rows, &Key::Room(room), &row);
     budget.finish(step);
 }
 
-fn put_member<R: Rows>(
-    step: &mut Step<'_, R>,
+fn put_member(
+    step: &mut Step<'_>,
     room: RoomId,
     user: Handle,
     role: RoomRole,
@@ -195,7 +190,7 @@ fn put_member<R: Rows>(
     step.events.push(Event::MemberChanged { room, user, role: Some(role) });
 }
 
-fn put_member_role<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: Handle, role: RoomRole) {
+fn put_member_role(step: &mut Step<'_>, room: RoomId, user: Handle, role: RoomRole) {
     let key = Key::Member(room, user.as_str());
     let row: MemberRow = rows::get(step.rows, &key).expect("a checked event's member exists");
     rows::put(step.rows, &key, &MemberRow { role: role.into(), ..row });

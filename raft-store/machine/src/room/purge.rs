@@ -15,16 +15,14 @@ use unibus_trust::{mutants, room_closed_error};
 use super::closing::{is_closed, require_manageable};
 use super::retention::DeletionBudget;
 use super::{files, gaps, spans};
-use crate::backlog;
-use crate::consumer;
 use crate::fields::{invalid, require, room_not_found};
 use crate::key::Key;
 use crate::meta::{audit, user};
-use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
+use crate::{backlog, consumer, rows};
 
 /// Deletes the oldest entries of a room, at once or in the next ticks if there are many.
-pub(crate) fn purge_room<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
+pub(crate) fn purge_room(step: &mut Step<'_>, purge: &RoomPurge) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&purge.room_id).map_err(invalid)?;
     let row = require_manageable(step.rows, id, &purge.user)?;
     Ok(purge_before(step, id, row, purge.before_sequence))
@@ -33,10 +31,7 @@ pub(crate) fn purge_room<R: Rows>(step: &mut Step<'_, R>, purge: &RoomPurge) -> 
 /// Deletes a room's oldest entries on behalf of a cluster admin. The cluster's metadata group applies the command
 /// first, to check the admin and write the audit entry. Only then is it proposed to the room's shard, so no such purge
 /// goes unaudited.
-pub(crate) fn purge_as_cluster_admin<R: Rows>(
-    step: &mut Step<'_, R>,
-    reclaim: &RoomReclaim,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn purge_as_cluster_admin(step: &mut Step<'_>, reclaim: &RoomReclaim) -> Result<CommandReply, Reject> {
     let id = RoomId::from_bytes(&reclaim.room_id).map_err(invalid)?;
     if step.group_id.is_meta() {
         user::require_admin_actor(step.rows, &reclaim.actor)?;
@@ -49,7 +44,7 @@ pub(crate) fn purge_as_cluster_admin<R: Rows>(
     Ok(purge_before(step, id, row, reclaim.before_sequence))
 }
 
-fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, sequence: u64) -> CommandReply {
+fn purge_before(step: &mut Step<'_>, id: RoomId, mut row: RoomRow, sequence: u64) -> CommandReply {
     let end = sequence.min(row.next_sequence).max(row.unpurged.map_or(0, |range| range.end));
     if end > row.purged_below.max(row.floor) && !mutants::is(mutants::PURGE_IGNORED) {
         let start = files::first_part_of_files_from(step.rows, (id, &row), end).max(row.purged_below);
@@ -61,8 +56,8 @@ fn purge_before<R: Rows>(step: &mut Step<'_, R>, id: RoomId, mut row: RoomRow, s
 }
 
 /// Deletes the purged entries that the floor cannot pass, as far as `budget` allows. `room.unpurged` has the rest.
-pub(crate) fn delete_purged_entries<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn delete_purged_entries(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
@@ -80,8 +75,8 @@ pub(crate) fn delete_purged_entries<R: Rows>(
 }
 
 /// Deletes entries at the start of the purged `range`, and returns the sequence up to which it has looked.
-fn delete_next_entries<R: Rows>(
-    step: &mut Step<'_, R>,
+fn delete_next_entries(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     range: Range<u64>,
     budget: &mut DeletionBudget,

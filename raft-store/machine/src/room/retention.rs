@@ -65,7 +65,7 @@ impl Default for DeletionBudget {
 
 impl DeletionBudget {
     /// Creates the budget for one kind of work in a tick.
-    pub(crate) fn of_tick<R: Rows>(step: &Step<'_, R>) -> Self {
+    pub(crate) fn of_tick(step: &Step<'_>) -> Self {
         Self { left: step.limits.tick_rows, ..Self::default() }
     }
 
@@ -85,7 +85,7 @@ impl DeletionBudget {
     }
 
     /// Deletes the rows in a key range, as far as the budget allows. Returns whether the range is now empty.
-    pub(crate) fn delete<R: Rows>(&mut self, rows: &mut R, (from, to): (Vec<u8>, Vec<u8>)) -> bool {
+    pub(crate) fn delete(&mut self, rows: &mut dyn Rows, (from, to): (Vec<u8>, Vec<u8>)) -> bool {
         let found = rows.scan(&from, &to, self.left.saturating_add(1));
         let is_all = found.len() <= self.left;
         for (key, _) in found.into_iter().take(self.left) {
@@ -97,7 +97,7 @@ impl DeletionBudget {
 
     /// Subtracts the deleted room entries from the entry counts of their segment files, and drops the sealed files that
     /// have none left.
-    pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>) {
+    pub(crate) fn finish(self, step: &mut Step<'_>) {
         if !self.dropped_by_segment.is_empty() {
             wipe::schedule_wipe_for_deletion(step, step.now());
         }
@@ -116,7 +116,7 @@ impl DeletionBudget {
 
 /// Writes the row of a complete segment file. If the file's hash is committed and all its entries are deleted, drops
 /// the file instead.
-pub(crate) fn put_segment<R: Rows>(step: &mut Step<'_, R>, segment: u64, row: &SegmentRow) {
+pub(crate) fn put_segment(step: &mut Step<'_>, segment: u64, row: &SegmentRow) {
     if row.live == 0 && is_sealed(row) {
         rows::delete(step.rows, &Key::Segment(segment));
         step.events.push(Event::SegmentDropped { segment });
@@ -155,8 +155,8 @@ pub(crate) fn expires_ms(at_ms: u64, ttl_ms: u64) -> u64 {
 /// Adds a room's new entries to its spans (the ranges of entries that retention counts), and to the count of the open
 /// segment. `ttl_ms` is their time to live: 0 for no limit, and `None` for roster events. `uploads` has the upload's id
 /// for each sequence that is a part of a file.
-pub(crate) fn add_to_spans<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn add_to_spans(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     segment: u64,
     deliveries: &[StoredDelivery],
@@ -220,7 +220,7 @@ pub(crate) fn add_to_spans<R: Rows>(
 
 /// Sets the time at which all of a room's stored entries expire, by updating each span (a range of entries that
 /// retention counts together).
-fn set_expiry_of_all_spans<R: Rows>(rows: &mut R, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
+fn set_expiry_of_all_spans(rows: &mut dyn Rows, id: RoomId, room: &mut RoomRow, expires_ms: u64) {
     for span in room.oldest.iter_mut().chain(&mut room.newest) {
         span.expires_ms = expires_ms;
     }
@@ -248,19 +248,15 @@ fn is_span_full(span: &SpanRow, policy: &RoomRetention, segment: u64, now_ms: u6
 
 /// Deletes a room's oldest entries as far as its retention policy demands, and schedules the next check. The next tick
 /// removes the deleted jobs from the room's consumers.
-pub(crate) fn enforce_retention<R: Rows>(
-    step: &mut Step<'_, R>,
-    (id, room): (RoomId, &mut RoomRow),
-    budget: &mut DeletionBudget,
-) {
+pub(crate) fn enforce_retention(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
     raise_floor(step, (id, room), budget);
     purge::delete_purged_entries(step, (id, room), budget);
     schedule_pending_work(step, (id, room));
 }
 
 /// Like [`enforce_retention`], but removes the deleted jobs from the room's consumers now instead of in the next tick.
-pub(crate) fn enforce_and_update_consumers<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn enforce_and_update_consumers(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     budget: &mut DeletionBudget,
 ) {
@@ -270,13 +266,13 @@ pub(crate) fn enforce_and_update_consumers<R: Rows>(
     schedule_pending_work(step, (id, room));
 }
 
-fn schedule_pending_work<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+fn schedule_pending_work(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow)) {
     if room.unsettled.is_some() || room.unpurged.is_some() {
         schedule_check(step, (id, room), step.expiry_clock_ms());
     }
 }
 
-fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
+fn raise_floor(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
     let policy = retention_policy(room);
     let keeps_all = policy == RoomRetention::default()
         && oldest_span(room).is_none_or(|span| span.expires_ms == 0 && !span.is_deleted);
@@ -325,8 +321,8 @@ fn raise_floor<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRo
 }
 
 /// Subtracts the entries that the floor is about to pass from the counts of their room, segment and file.
-fn subtract_passed_entries<R: Rows>(
-    step: &mut Step<'_, R>,
+fn subtract_passed_entries(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     passed: &SpanRow,
     budget: &mut DeletionBudget,
@@ -366,7 +362,7 @@ fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms
 }
 
 /// Schedules the room's next retention check for `due_ms`, unless an earlier check is scheduled.
-pub(crate) fn schedule_check<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow), due_ms: u64) {
+pub(crate) fn schedule_check(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), due_ms: u64) {
     let (due_ms, known) = (due_ms.max(1), room.retention_due_ms);
     if known != 0 && known <= due_ms {
         return;
@@ -380,7 +376,7 @@ pub(crate) fn schedule_check<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomI
 
 /// If the room is a work queue, schedules an immediate retention check, which deletes the jobs that all consumers have
 /// finished.
-pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): (RoomId, &mut RoomRow)) {
+pub(crate) fn schedule_queue_check(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow)) {
     if room.until_acked {
         schedule_check(step, (id, room), step.expiry_clock_ms());
     }
@@ -388,7 +384,7 @@ pub(crate) fn schedule_queue_check<R: Rows>(step: &mut Step<'_, R>, (id, room): 
 
 /// Schedules a retention check of every work queue, when a shard reaches the feature level at which they delete more. A
 /// queue that is full might otherwise get no further command that schedules one.
-pub(crate) fn schedule_all_queue_checks<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn schedule_all_queue_checks(step: &mut Step<'_>) {
     let (from, to) = range_of_kind(ordinal::ROOM);
     for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
         let Some(Key::Room(id)) = Key::parse(&key) else { continue };
@@ -403,7 +399,7 @@ pub(crate) fn schedule_all_queue_checks<R: Rows>(step: &mut Step<'_, R>) {
 }
 
 /// Applies retention to the rooms whose check is due, and deletes the remaining rows of removed rooms.
-pub(crate) fn enforce_in_due_rooms<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn enforce_in_due_rooms(step: &mut Step<'_>) {
     let mut budget = DeletionBudget::of_tick(step);
     let (from, _) = range_of_kind(ordinal::RETENTION_DUE);
     let to = [&[ordinal::RETENTION_DUE], &step.expiry_clock_ms().saturating_add(1).to_be_bytes()[..]].concat();

@@ -14,8 +14,8 @@ use crate::rows::Rows;
 
 /// Returns the sequence from which a client must read again, or `None` if it has lost nothing. The client knows the
 /// entries before `end`, and the newest of them was stored at `time_ms`.
-pub(crate) fn first_lost_sequence<R: Rows>(
-    rows: &R,
+pub(crate) fn first_lost_sequence(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     end: u64,
     time_ms: u64,
@@ -39,18 +39,18 @@ pub(crate) fn first_lost_sequence<R: Rows>(
     Some(if cut < end { cut } else { room.floor.max(1) })
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the sequence from which a client must read a room again after a rollback of all disks, or `None` if it has
     /// lost nothing. The client knows the entries before `end`, and the newest of them was stored at `time_ms`. The
     /// replica must be up to date, unless the result is `None`. Call it only on a shard.
     pub fn cut_of_rollback(&self, id: RoomId, end: u64, time_ms: u64) -> Option<u64> {
-        first_lost_sequence(&self.rows, (id, &self.room(id)?), end, time_ms)
+        first_lost_sequence(self.rows(), (id, &self.room(id)?), end, time_ms)
     }
 
     /// Returns the time of a room's newest entry if that is the one before `end`, and otherwise 0. Call it only on a
     /// shard.
     pub fn head_time_ms(&self, id: RoomId, end: u64) -> u64 {
         let Some(room) = self.room(id).filter(|room| room.next_sequence == end) else { return 0 };
-        spans::read_spans(&self.rows, (id, &room), end.saturating_sub(1)..end, 1).pop().map_or(0, |span| span.last_ms)
+        spans::read_spans(self.rows(), (id, &room), end.saturating_sub(1)..end, 1).pop().map_or(0, |span| span.last_ms)
     }
 }

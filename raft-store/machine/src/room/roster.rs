@@ -16,8 +16,8 @@ use crate::state;
 
 /// Verifies a signed change of a room's members or settings against the room's stored state. Returns the change, or the
 /// sequence of the stored event if this is a retry. A node also calls it on its own replica before it proposes an event.
-pub fn verify_roster<R: Rows>(
-    rows: &R,
+pub fn verify_roster(
+    rows: &dyn Rows,
     cluster: ClusterId,
     event: &Signed,
     actor: &ActorProof,
@@ -34,15 +34,15 @@ pub(crate) fn check_level(creation: &Creation, level: u32) -> Result<(), Reject>
 }
 
 /// A room as its shard stores it.
-pub(crate) struct StoredRoom<'a, R> {
-    rows: &'a R,
+pub(crate) struct StoredRoom<'a> {
+    rows: &'a dyn Rows,
     id: RoomId,
     room: RoomRow,
 }
 
-impl<'a, R: Rows> StoredRoom<'a, R> {
+impl<'a> StoredRoom<'a> {
     /// Reads a room, or returns `None` if the shard has none with this id.
-    pub(crate) fn load(rows: &'a R, id: RoomId) -> Option<Self> {
+    pub(crate) fn load(rows: &'a dyn Rows, id: RoomId) -> Option<Self> {
         Some(Self { rows, id, room: rows::get(rows, &Key::Room(id))? })
     }
 
@@ -51,7 +51,7 @@ impl<'a, R: Rows> StoredRoom<'a, R> {
     }
 }
 
-impl<R: Rows> RoomFacts for StoredRoom<'_, R> {
+impl RoomFacts for StoredRoom<'_> {
     fn id(&self) -> RoomId {
         self.id
     }

@@ -64,8 +64,8 @@ pub(crate) fn clip(span: &SpanRow, range: Range<u64>) -> Option<SpanRow> {
 }
 
 /// Reads the first `limit` spans that have entries within `range`, in ascending order.
-pub(crate) fn read_spans<R: Rows>(
-    rows: &R,
+pub(crate) fn read_spans(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     range: Range<u64>,
     limit: usize,
@@ -91,7 +91,7 @@ pub(crate) fn read_spans<R: Rows>(
 
 /// Finds the row of the span that contains `sequence`, and returns its first sequence. A span begins at `lowest`. Rows
 /// can only be scanned forwards, so the search looks back over ranges that double, and then halves the last one.
-fn first_sequence_of_span_at<R: Rows>(rows: &R, id: RoomId, lowest: u64, sequence: u64) -> u64 {
+fn first_sequence_of_span_at(rows: &dyn Rows, id: RoomId, lowest: u64, sequence: u64) -> u64 {
     let mut candidates = lowest..sequence + 1;
     let mut width = 16u64;
     while candidates.start + 1 < candidates.end {
@@ -109,12 +109,7 @@ fn first_sequence_of_span_at<R: Rows>(rows: &R, id: RoomId, lowest: u64, sequenc
 
 /// Replaces the consecutive spans `old` with `new`, which cover the same stored entries. A newest span that changes
 /// takes no further entries.
-pub(crate) fn replace_spans<R: Rows>(
-    rows: &mut R,
-    (id, room): (RoomId, &mut RoomRow),
-    old: &[SpanRow],
-    new: &[SpanRow],
-) {
+pub(crate) fn replace_spans(rows: &mut dyn Rows, (id, room): (RoomId, &mut RoomRow), old: &[SpanRow], new: &[SpanRow]) {
     let has = |spans: &[SpanRow], span: &SpanRow| {
         spans
             .binary_search_by_key(&span.first_sequence, |other| other.first_sequence)
@@ -132,14 +127,14 @@ pub(crate) fn replace_spans<R: Rows>(
 }
 
 /// Stores a span that takes no further entries. All earlier spans must be stored already.
-pub(crate) fn store_closed_span<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut RoomRow), span: SpanRow) {
+pub(crate) fn store_closed_span(rows: &mut dyn Rows, (id, room): (RoomId, &mut RoomRow), span: SpanRow) {
     match room.oldest {
         None => room.oldest = Some(span),
         Some(_) => rows::put(rows, &Key::Span(id, span.first_sequence), &span),
     }
 }
 
-pub(crate) fn drop_oldest_span<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut RoomRow)) {
+pub(crate) fn drop_oldest_span(rows: &mut dyn Rows, (id, room): (RoomId, &mut RoomRow)) {
     let Some(gone) = room.oldest.take() else {
         room.newest = None;
         return;
@@ -153,13 +148,13 @@ pub(crate) fn drop_oldest_span<R: Rows>(rows: &mut R, (id, room): (RoomId, &mut 
 }
 
 /// Returns the deleted span that contains `sequence`, or `None` if the entry is stored or lies below the floor.
-pub(crate) fn deleted_span_at<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), sequence: u64) -> Option<SpanRow> {
+pub(crate) fn deleted_span_at(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), sequence: u64) -> Option<SpanRow> {
     let only = sequence..sequence.saturating_add(1).min(room.deleted_below);
     read_spans(rows, (id, room), only, 1).pop().filter(|span| span.is_deleted)
 }
 
 /// Returns the first sequence at or after `from` that is not deleted. That may be the room's next sequence.
-pub(crate) fn first_stored_from<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
+pub(crate) fn first_stored_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let from = from.max(room.floor);
     deleted_span_at(rows, (id, room), from).map_or(from, |span| end_sequence(&span))
 }

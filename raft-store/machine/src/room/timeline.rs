@@ -21,7 +21,7 @@ use crate::key::Key;
 use crate::meta::recovery;
 use crate::room::files::Amount;
 use crate::room::retention;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Protobuf field number of the sequence in a `Delivery`.
@@ -176,7 +176,7 @@ impl Appender {
     }
 
     /// Passes the collected entries to the open segment, and completes the segment if it is full.
-    pub(crate) fn finish<R: Rows>(self, step: &mut Step<'_, R>, id: RoomId, room: &mut RoomRow) {
+    pub(crate) fn finish(self, step: &mut Step<'_>, id: RoomId, room: &mut RoomRow) {
         let segment = step.group.segment;
         if let Some(first) = self.deliveries.first() {
             recovery::record_first_entry_after_restore(&step.group, room, first.sequence.0);
@@ -191,7 +191,7 @@ impl Appender {
 }
 
 /// Completes the open segment; later entries go into a new one.
-pub(crate) fn complete_open_segment<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn complete_open_segment(step: &mut Step<'_>) {
     let segment = step.group.segment;
     step.events.push(Event::SegmentCut { segment });
     let expires_ms = std::mem::take(&mut step.group.segment_expires_ms);
@@ -212,7 +212,7 @@ pub(crate) fn is_open_segment_deleted(group: &GroupRow) -> bool {
 ///
 /// A command without length and hash has another purpose: it completes the open segment early, if all entries in that
 /// segment are deleted.
-pub(crate) fn seal_segment<R: Rows>(step: &mut Step<'_, R>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
+pub(crate) fn seal_segment(step: &mut Step<'_>, sealed: SegmentSealed) -> Result<CommandReply, Reject> {
     let SegmentSealed { segment, length, .. } = sealed;
     if length == 0 && sealed.hash.is_empty() {
         // A message may have arrived since the command was proposed, or another such command.

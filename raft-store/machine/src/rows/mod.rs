@@ -5,6 +5,7 @@
 
 pub mod key;
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -14,7 +15,9 @@ use prost::Message;
 use crate::key::Key;
 
 /// An ordered map of rows. Reads see earlier writes.
-pub trait Rows {
+///
+/// The machine holds its rows as a trait object, so that its rules are compiled once, in this crate.
+pub trait Rows: Any + Send + Sync {
     /// Returns the value that is stored under `key`, or `None` if there is none.
     fn get(&self, key: &[u8]) -> Option<Bytes>;
     /// Sets the value of a key.
@@ -69,23 +72,23 @@ impl Rows for MemoryRows {
 }
 
 /// Reads and decodes a row.
-pub(crate) fn get<M: Message + Default>(rows: &impl Rows, key: &Key<'_>) -> Option<M> {
+pub(crate) fn get<M: Message + Default>(rows: &dyn Rows, key: &Key<'_>) -> Option<M> {
     let key = key.encode();
     rows.get(&key).map(|value| decode(&key, value))
 }
 
 /// Encodes and writes a row.
-pub(crate) fn put(rows: &mut impl Rows, key: &Key<'_>, row: &impl Message) {
+pub(crate) fn put(rows: &mut dyn Rows, key: &Key<'_>, row: &impl Message) {
     rows.put(key.encode(), row.encode_to_vec().into());
 }
 
 /// Removes a row.
-pub(crate) fn delete(rows: &mut impl Rows, key: &Key<'_>) {
+pub(crate) fn delete(rows: &mut dyn Rows, key: &Key<'_>) {
     rows.delete(&key.encode());
 }
 
 /// True if there is a row with this key.
-pub(crate) fn exists(rows: &impl Rows, key: &Key<'_>) -> bool {
+pub(crate) fn exists(rows: &dyn Rows, key: &Key<'_>) -> bool {
     rows.get(&key.encode()).is_some()
 }
 

@@ -30,12 +30,12 @@ impl RecomputedTotals {
     }
 }
 
-pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
-    let rows = &machine.rows;
+pub(crate) fn check_invariants(machine: &Machine) -> Result {
+    let rows = machine.rows();
     let group = machine.group_row();
     let deadlines = count_rows(rows, &[ordinal::STATE_WRITER]) + count_rows(rows, &due::REVIEW_KEY_PREFIX);
     let mut found = RecomputedTotals { deadlines, ..RecomputedTotals::default() };
-    check_each_row::<_, StateEntry>(rows, &[ordinal::ENTRY], |key, entry| {
+    check_each_row::<StateEntry>(rows, &[ordinal::ENTRY], |key, entry| {
         let Key::Entry(room, ..) = key else { return Ok(()) };
         ensure(key == entry_key(room, entry.kind(), &entry.name), || "it stands under another name".into())?;
         ensure(entry.revision <= current_revision(&group), || "its revision is in the future".into())?;
@@ -45,7 +45,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
         found.deadlines += 1;
         ensure(rows::exists(rows, &due), || "its deadline is missing".into())
     })?;
-    check_each_row::<_, FiredRow>(rows, &[ordinal::FIRED], |key, fired| {
+    check_each_row::<FiredRow>(rows, &[ordinal::FIRED], |key, fired| {
         let Key::Fired(room, name) = key else { return Ok(()) };
         let entry: StateEntry = rows::get(rows, &entry_key(room, StateKind::Schedule, name)).unwrap_or_default();
         ensure(entry.timetable().is_some_and(Timetable::repeats), || "it has no repeating schedule".into())?;
@@ -55,7 +55,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
             "its note is missing".into()
         })
     })?;
-    check_each_row::<_, LockPausesRow>(rows, &[ordinal::LOCK_PAUSES], |key, row| {
+    check_each_row::<LockPausesRow>(rows, &[ordinal::LOCK_PAUSES], |key, row| {
         let Key::LockPauses(subject) = key else { return Ok(()) };
         found.deadlines += 1;
         ensure(rows::exists(rows, &due::lock_pause_expiry_key(subject, orphans::last_pause_end_ms(&row))), || {
@@ -64,7 +64,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     })?;
 
     let mut newest = BTreeMap::new();
-    check_each_row::<_, ChangesRow>(rows, &[ordinal::CHANGE], |key, row| {
+    check_each_row::<ChangesRow>(rows, &[ordinal::CHANGE], |key, row| {
         let Key::Change(room, from) = key else { return Ok(()) };
         let state = RoomState::load(rows, room).row;
         let previous = newest.entry(room).or_insert(state.floor);
@@ -82,7 +82,7 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
         ensure(state.trim_due_ms > 0, || "it would stay for ever".into())
     })?;
 
-    check_each_row::<_, RoomStateRow>(rows, &[ordinal::ROOM_STATE], |key, state| {
+    check_each_row::<RoomStateRow>(rows, &[ordinal::ROOM_STATE], |key, state| {
         let Key::RoomState(room) = key else { return Ok(()) };
         found.deadlines += u64::from(state.trim_due_ms > 0);
         let size = found.rooms.remove(&room).unwrap_or_default();
@@ -96,8 +96,8 @@ pub(crate) fn check_invariants<R: Rows>(machine: &Machine<R>) -> Result {
     check_keyring_entry_counts(rows, found.keyrings)
 }
 
-fn check_keyring_entry_counts<R: Rows>(rows: &R, mut used: BTreeMap<(RoomId, Vec<u8>), u64>) -> Result {
-    check_each_row::<_, KeyringRow>(rows, &[ordinal::KEYRING], |key, keyring| {
+fn check_keyring_entry_counts(rows: &dyn Rows, mut used: BTreeMap<(RoomId, Vec<u8>), u64>) -> Result {
+    check_each_row::<KeyringRow>(rows, &[ordinal::KEYRING], |key, keyring| {
         let Key::Keyring(room, id) = key else { return Ok(()) };
         let entries = used.remove(&(room, id.to_vec())).unwrap_or_default();
         ensure(entries == keyring.entries, || format!("{entries} entries, but it counts {}", keyring.entries))

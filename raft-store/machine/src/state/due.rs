@@ -74,7 +74,7 @@ pub(super) fn planning_time_key(room: RoomId, name: &str, planned_ms: u64) -> Ke
 /// Finds the repeating schedules that are ahead because the clocks were set back, and returns up to `rows_max` of their
 /// index keys. Such a schedule chose its due time more than [`REWIND_MIN_MS`] after `ceiling_ms`, which is an upper
 /// bound on the current time.
-fn find_schedules_planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
+fn find_schedules_planned_ahead(rows: &dyn Rows, ceiling_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let (list, to) = range_of(&[ordinal::STATE_DUE, PLANNING_TIME_LIST]);
     let from = [&list[..], &ceiling_ms.saturating_add(REWIND_MIN_MS + 1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
@@ -82,7 +82,7 @@ fn find_schedules_planned_ahead<R: Rows>(rows: &R, ceiling_ms: u64, rows_max: us
 
 /// After the clocks were set back, moves the next firing of repeating schedules back too, up to the limit for one tick.
 /// `ceiling_ms` is an upper bound on the current time.
-fn rewind_schedules<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
+fn rewind_schedules(step: &mut Step<'_>, ceiling_ms: u64) {
     let mut bytes = 0;
     for key in find_schedules_planned_ahead(step.rows, ceiling_ms, step.limits.tick_rows) {
         if bytes >= ENTRY_BYTES_TARGET as u64 {
@@ -99,13 +99,13 @@ fn rewind_schedules<R: Rows>(step: &mut Step<'_, R>, ceiling_ms: u64) {
 }
 
 /// Returns the row keys of up to `rows_max` deadlines on `clock` that are due at `now_ms`.
-fn find_due_deadlines<R: Rows>(rows: &R, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
+fn find_due_deadlines(rows: &dyn Rows, clock: u8, now_ms: u64, rows_max: usize) -> Vec<Bytes> {
     let from = [ordinal::STATE_DUE, clock];
     let to = [&from[..], &now_ms.saturating_add(1).to_be_bytes()].concat();
     rows.scan(&from, &to, rows_max).into_iter().map(|(key, _)| key).collect()
 }
 
-pub(crate) fn apply_state_tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_state_tick(step: &mut Step<'_>, tick: &StateTick) -> Result<CommandReply, Reject> {
     if tick.ceiling_ms > 0 {
         rewind_schedules(step, tick.ceiling_ms);
     }
@@ -153,7 +153,7 @@ pub(crate) fn apply_state_tick<R: Rows>(step: &mut Step<'_, R>, tick: &StateTick
 /// Returns whether a due schedule must wait for the next tick, because this tick lists its author's device neither as
 /// valid nor as revoked. The proposing node leaves a device out if the schedule resumed after the proposal, or if its
 /// message could expire early.
-fn is_device_unchecked<R: Rows>(step: &Step<'_, R>, tick: &StateTick, entry: &StateEntry) -> bool {
+fn is_device_unchecked(step: &Step<'_>, tick: &StateTick, entry: &StateEntry) -> bool {
     let is_listed = tick.valid_devices.contains(&entry.device_id) || tick.revoked_devices.contains(&entry.device_id);
     step.group.feature_level >= SUCCESSION_LEVEL && tick.lists_all_devices && !is_listed
 }
@@ -168,7 +168,7 @@ pub struct StateDeadlines {
     pub agreed_ms: Option<u64>,
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the earliest times at which a `StateTick` has work to do. Call it only on a shard.
     pub fn state_deadlines(&self) -> StateDeadlines {
         let first = |clock| {
@@ -185,7 +185,7 @@ impl<R: Rows> Machine<R> {
     /// Returns whether the next firing of any repeating schedule must move back, because the clocks were set back.
     /// `ceiling_ms` is an upper bound on the current time. Call it only on a shard.
     pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
-        !find_schedules_planned_ahead(&self.rows, ceiling_ms, 1).is_empty()
+        !find_schedules_planned_ahead(self.rows(), ceiling_ms, 1).is_empty()
     }
 
     /// Returns the user and device id of the author of each schedule that is due by the log time `log_ms`, or by
@@ -206,11 +206,11 @@ impl<R: Rows> Machine<R> {
     fn due_schedules(&self, log_ms: u64, agreed_ms: u64) -> impl Iterator<Item = (RoomId, StateEntry)> {
         let schedule = |key: Bytes| match Key::parse(&key)? {
             Key::StateDue(_, _, room, SCHEDULE_KIND, name) => {
-                Some((room, rows::get(&self.rows, &Key::Entry(room, SCHEDULE_KIND, name))?))
+                Some((room, rows::get(self.rows(), &Key::Entry(room, SCHEDULE_KIND, name))?))
             }
             _ => None,
         };
-        let due = |clock, now_ms| find_due_deadlines(&self.rows, clock, now_ms, self.limits.tick_rows);
+        let due = |clock, now_ms| find_due_deadlines(self.rows(), clock, now_ms, self.limits.tick_rows);
         let keys = due(LOG_CLOCK, log_ms).into_iter().chain(due(AGREED_CLOCK, agreed_ms));
         keys.filter_map(schedule)
     }

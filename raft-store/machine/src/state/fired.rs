@@ -33,7 +33,7 @@ impl FiredOccurrences {
 
     /// Reads which occurrences a schedule has fired. If it has no record, all occurrences before its due time count as
     /// fired.
-    pub(super) fn load<R: Rows>(rows: &R, room: RoomId, entry: &StateEntry) -> Self {
+    pub(super) fn load(rows: &dyn Rows, room: RoomId, entry: &StateEntry) -> Self {
         let row = rows::get(rows, &Key::Fired(room, &entry.name)).unwrap_or_else(|| FiredRow {
             runs: vec![FiredRun { first_ms: 0, last_ms: entry.due_ms.saturating_sub(1) }],
             planned_ms: 0,
@@ -43,7 +43,7 @@ impl FiredOccurrences {
 
     /// Stores the times at which a repeating schedule has fired. `planned_ms` is the time at which the schedule chose
     /// its next due time.
-    pub(super) fn save<R: Rows>(self, step: &mut Step<'_, R>, room: RoomId, name: &str, planned_ms: u64) {
+    pub(super) fn save(self, step: &mut Step<'_>, room: RoomId, name: &str, planned_ms: u64) {
         delete_fired_record(step.rows, room, name);
         if self.timetable.repeats() && step.group.feature_level >= REWINDS_LEVEL {
             rows::put(step.rows, &due::planning_time_key(room, name, planned_ms), &());
@@ -100,7 +100,7 @@ impl FiredOccurrences {
 }
 
 /// Deletes the record of a schedule's fired occurrences, if it has one.
-pub(super) fn delete_fired_record<R: Rows>(rows: &mut R, room: RoomId, name: &str) {
+pub(super) fn delete_fired_record(rows: &mut dyn Rows, room: RoomId, name: &str) {
     if let Some(row) = rows::get::<FiredRow>(rows, &Key::Fired(room, name)) {
         rows::delete(rows, &due::planning_time_key(room, name, row.planned_ms));
         rows::delete(rows, &Key::Fired(room, name));

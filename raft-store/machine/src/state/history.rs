@@ -51,7 +51,7 @@ fn history_bytes(state: &RoomState) -> u64 {
 }
 
 /// Adds a change to the room's history, and drops the oldest changes if the history is too large.
-pub(super) fn append_change<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, change: &StateEntry) {
+pub(super) fn append_change(step: &mut Step<'_>, state: &mut RoomState, change: &StateEntry) {
     store_change(step.rows, state, change);
     state.update_size_totals(step, |size| size.history_bytes += change.encoded_len() as u64);
     if state.row.trim_due_ms == 0 {
@@ -70,7 +70,7 @@ pub(super) fn append_change<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomSta
     }
 }
 
-fn store_change<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
+fn store_change(rows: &mut dyn Rows, state: &RoomState, change: &StateEntry) {
     let run = shared_row_revision(change.revision);
     let shared = rows.get(&Key::Change(state.id, run).encode()).unwrap_or_default();
     // A shared row that has lost changes may be small again, although later rows of its run exist.
@@ -86,8 +86,8 @@ fn store_change<R: Rows>(rows: &mut R, state: &RoomState, change: &StateEntry) {
 
 /// Drops the oldest changes, at most `limit`, as long as `is_due` returns true. `is_due` gets the oldest change and the
 /// history's current size in bytes. Returns the number of dropped changes.
-pub(super) fn drop_oldest_changes<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn drop_oldest_changes(
+    step: &mut Step<'_>,
     state: &mut RoomState,
     limit: usize,
     is_due: impl Fn(&StateEntry, u64) -> bool,
@@ -122,18 +122,14 @@ pub(super) fn drop_oldest_changes<R: Rows>(
 
 /// Reads the `limit` oldest rows of a room's history of state changes, with their keys. The scan starts after the last
 /// deleted change, because passing over deleted rows would slow it down.
-fn oldest_rows<R: Rows>(
-    rows: &R,
-    state: &RoomState,
-    limit: usize,
-) -> impl Iterator<Item = (Bytes, ChangesRow)> + use<R> {
+fn oldest_rows(rows: &dyn Rows, state: &RoomState, limit: usize) -> impl Iterator<Item = (Bytes, ChangesRow)> + use<> {
     let (from, to) = scan_bounds_after(state.id, state.row.floor);
     rows.scan(&from, &to, limit).into_iter().map(|(key, row)| (key.clone(), rows::decode(&key, row)))
 }
 
 /// Drops up to `limit` changes that have exceeded their lifetime, and schedules the next trim. Returns the number of
 /// dropped changes.
-pub(super) fn trim_expired_changes<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, limit: usize) -> usize {
+pub(super) fn trim_expired_changes(step: &mut Step<'_>, state: &mut RoomState, limit: usize) -> usize {
     let now_ms = step.now();
     let dropped = drop_oldest_changes(step, state, limit, |change, _| {
         change.time_ms.saturating_add(HISTORY_LIFETIME_MS) <= now_ms
@@ -150,7 +146,7 @@ pub(super) fn trim_expired_changes<R: Rows>(step: &mut Step<'_, R>, state: &mut 
     dropped
 }
 
-fn schedule_trim<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, due_ms: u64) {
+fn schedule_trim(step: &mut Step<'_>, state: &mut RoomState, due_ms: u64) {
     state.row.trim_due_ms = due_ms;
     rows::put(step.rows, &due::history_trim_key(state.id, due_ms), &());
 }

@@ -67,7 +67,7 @@ fn revision_at_last_outage(group: &GroupRow) -> u64 {
 
 /// Before the first change after an outage, records which revisions the outage has left out. If all disks were rolled back
 /// during it, the lost changes had those revisions.
-fn record_skipped_revisions<R: Rows>(step: &mut Step<'_, R>) {
+fn record_skipped_revisions(step: &mut Step<'_>) {
     let after = current_revision(&step.group);
     let end = revision_at_last_outage(&step.group);
     if after.saturating_add(1) < end {
@@ -77,7 +77,7 @@ fn record_skipped_revisions<R: Rows>(step: &mut Step<'_, R>) {
 
 /// Returns whether an outage has left `revision` out. The last revision of a millisecond does not count, because
 /// readers name it in order to start at a time.
-fn is_skipped_revision<R: Rows>(rows: &R, revision: u64) -> bool {
+fn is_skipped_revision(rows: &dyn Rows, revision: u64) -> bool {
     if revision % REVISIONS_PER_MS == REVISIONS_PER_MS - 1 {
         return false;
     }
@@ -88,7 +88,7 @@ fn is_skipped_revision<R: Rows>(rows: &R, revision: u64) -> bool {
 }
 
 /// After a restore, raises the shard's revision above any revision that the restore may have lost.
-pub(crate) fn raise_revision_after_restore<R: Rows>(step: &mut Step<'_, R>, recovery: &Recovery) {
+pub(crate) fn raise_revision_after_restore(step: &mut Step<'_>, recovery: &Recovery) {
     if step.group.feature_level >= STATE_LEVEL || recovery.history > 0 || recovery.revisions_from > 0 {
         let above = current_revision(&step.group).max(recovery.revisions_from).saturating_add(1);
         let state = step.group.state.get_or_insert_default();
@@ -109,7 +109,7 @@ pub(crate) fn raise_revision_on_first_entry(group: &mut GroupRow) {
 
 /// Fails if a room has keys or schedules, which prevent a switch to forward secrecy. The schedules would keep
 /// publishing under their keyrings, and the keys could no longer be re-encrypted.
-pub(crate) fn require_no_keys_or_schedules<R: Rows>(rows: &R, room: RoomId, subject: &str) -> Result<(), Reject> {
+pub(crate) fn require_no_keys_or_schedules(rows: &dyn Rows, room: RoomId, subject: &str) -> Result<(), Reject> {
     let StateSize { keys, schedules, .. } = RoomState::load(rows, room).row.size.unwrap_or_default();
     require(keys == 0 && schedules == 0, || {
         invalid(format!(
@@ -165,25 +165,25 @@ struct RoomState {
 }
 
 impl RoomState {
-    fn load<R: Rows>(rows: &R, id: RoomId) -> Self {
+    fn load(rows: &dyn Rows, id: RoomId) -> Self {
         let row = rows::get(rows, &Key::RoomState(id)).unwrap_or_default();
         Self { id, row, before: row }
     }
 
-    fn save<R: Rows>(self, step: &mut Step<'_, R>) {
+    fn save(self, step: &mut Step<'_>) {
         if self.row != self.before {
             rows::put(step.rows, &Key::RoomState(self.id), &self.row);
         }
     }
 
     /// Applies `change` to the size totals of both the room and the shard.
-    fn update_size_totals<R: Rows>(&mut self, step: &mut Step<'_, R>, change: impl Fn(&mut StateSize)) {
+    fn update_size_totals(&mut self, step: &mut Step<'_>, change: impl Fn(&mut StateSize)) {
         change(self.row.size.get_or_insert_default());
         change(step.group.state.get_or_insert_default().size.get_or_insert_default());
     }
 
     /// Reads a key, lock or schedule. If it has expired, removes it and returns `None`.
-    fn read_live_entry<R: Rows>(&mut self, step: &mut Step<'_, R>, kind: StateKind, name: &str) -> Option<StateEntry> {
+    fn read_live_entry(&mut self, step: &mut Step<'_>, kind: StateKind, name: &str) -> Option<StateEntry> {
         let entry = rows::get(step.rows, &entry_key(self.id, kind, name))?;
         if !is_expired(&entry, &step.group) {
             return Some(entry);
@@ -193,7 +193,7 @@ impl RoomState {
     }
 
     /// Removes an expired key or lock, or a finished schedule, and records the removal for watchers.
-    fn expire_entry<R: Rows>(&mut self, step: &mut Step<'_, R>, entry: &StateEntry) {
+    fn expire_entry(&mut self, step: &mut Step<'_>, entry: &StateEntry) {
         if mutants::is(mutants::SILENT_EXPIRY) && entry.kind() == StateKind::Key {
             return self.replace_entry_row(step, Some(entry), None);
         }
@@ -203,7 +203,7 @@ impl RoomState {
 
     /// Replaces `old` with `new`, records the change for watchers, and returns its revision. If `new` has no content,
     /// the entry is removed.
-    fn record_change<R: Rows>(&mut self, step: &mut Step<'_, R>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
+    fn record_change(&mut self, step: &mut Step<'_>, old: Option<&StateEntry>, mut new: StateEntry) -> u64 {
         record_skipped_revisions(step);
         let revision = current_revision(&step.group).saturating_add(1).max(revision_at(step.now()));
         step.group.state.get_or_insert_default().revision = revision;
@@ -221,12 +221,7 @@ impl RoomState {
 
     /// Replaces or deletes the row of a key, lock or schedule, without notifying watchers. Also updates the size
     /// totals, the entry's deadline, and the reference count of the keyring that encrypts it.
-    fn replace_entry_row<R: Rows>(
-        &mut self,
-        step: &mut Step<'_, R>,
-        old: Option<&StateEntry>,
-        new: Option<&StateEntry>,
-    ) {
+    fn replace_entry_row(&mut self, step: &mut Step<'_>, old: Option<&StateEntry>, new: Option<&StateEntry>) {
         keyring::entries::move_keyring_reference(step.rows, self.id, keyring_of(old), keyring_of(new));
         if let Some(old) = old {
             self.update_size_totals(step, |size| adjust_size_totals(size, old, -1));
@@ -251,11 +246,7 @@ impl RoomState {
 
 /// Deletes the keys, locks and schedules of a removed room, as far as `budget` allows. Returns whether all are gone.
 /// The results of recent writes stay until they expire, so that a retry still gets the same result.
-pub(crate) fn delete_for_removed_room<R: Rows>(
-    step: &mut Step<'_, R>,
-    id: RoomId,
-    budget: &mut DeletionBudget,
-) -> bool {
+pub(crate) fn delete_for_removed_room(step: &mut Step<'_>, id: RoomId, budget: &mut DeletionBudget) -> bool {
     if !rows::exists(step.rows, &Key::RoomState(id)) {
         return true;
     }

@@ -18,7 +18,7 @@ use crate::apply::Machine;
 use crate::fields::parse;
 use crate::key::{Key, range_of};
 use crate::level::ORPHANED_LOCKS_LEVEL;
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
 /// Maximum number of locks that are blocked by name in a new room, because they were held when an earlier room with the
@@ -39,7 +39,7 @@ fn hash_lock_name(name: &str) -> u64 {
 }
 
 /// Lists the locks that are held in a room that is being removed. Returns `None` if there are none.
-pub(crate) fn find_held_locks<R: Rows>(step: &Step<'_, R>, room: RoomId, subject: &str) -> Option<LocksOrphaned> {
+pub(crate) fn find_held_locks(step: &Step<'_>, room: RoomId, subject: &str) -> Option<LocksOrphaned> {
     if step.group.feature_level < ORPHANED_LOCKS_LEVEL {
         return None;
     }
@@ -60,10 +60,7 @@ pub(crate) fn find_held_locks<R: Rows>(step: &Step<'_, R>, room: RoomId, subject
 
 /// Blocks the locks that were held when a room was removed, so that a new room with the same subject cannot grant them
 /// before their time to live ends. Locks that earlier removals have blocked stay blocked.
-pub(crate) fn pause_orphaned_locks<R: Rows>(
-    step: &mut Step<'_, R>,
-    orphaned: &LocksOrphaned,
-) -> Result<CommandReply, Reject> {
+pub(crate) fn pause_orphaned_locks(step: &mut Step<'_>, orphaned: &LocksOrphaned) -> Result<CommandReply, Reject> {
     let subject: Subject = parse(&orphaned.subject)?;
     let subject = subject.as_str();
     let old: LockPausesRow = rows::get(step.rows, &Key::LockPauses(subject)).unwrap_or_default();
@@ -94,17 +91,18 @@ pub(super) fn last_pause_end_ms(row: &LockPausesRow) -> u64 {
 
 /// Returns for how many more milliseconds a lock cannot be acquired, because its holder in a removed room with the same
 /// subject may still be running.
-pub(super) fn remaining_pause_ms<R: Rows>(step: &Step<'_, R>, subject: &str, name: &str) -> u64 {
+pub(super) fn remaining_pause_ms(step: &Step<'_>, subject: &str, name: &str) -> u64 {
     let Some(mut row) = rows::get::<LockPausesRow>(step.rows, &Key::LockPauses(subject)) else { return 0 };
     let hashes = [ALL_LOCKS_HASH, hash_lock_name(name)];
     row.pauses.retain(|pause| hashes.contains(&pause.name_hash));
     last_pause_end_ms(&row).saturating_sub(step.now())
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the locks that were held when a room was removed, as a command that all shards must apply before the
     /// room's subject is freed. Returns `None` if there were none. Call it only on a shard.
     pub fn orphaned_locks(&self, room: RoomId) -> Option<LocksOrphaned> {
-        rows::get::<LocksOrphaned>(&self.rows, &Key::PendingRemoval(room)).filter(|orphaned| !orphaned.locks.is_empty())
+        rows::get::<LocksOrphaned>(self.rows(), &Key::PendingRemoval(room))
+            .filter(|orphaned| !orphaned.locks.is_empty())
     }
 }

@@ -22,7 +22,7 @@ use crate::fields::invalid;
 use crate::key::Key;
 use crate::room::retention;
 use crate::room::timeline::{Appender, Sender};
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::Step;
 
 /// Returns the time at which a newly put schedule first fires. If it replaces a schedule with the same repeating rule,
@@ -52,8 +52,8 @@ pub(super) fn first_due_ms(
 
 /// Starts the record of fired occurrences for a schedule that is put. If it replaces a schedule with the same rule, the
 /// old record is continued.
-pub(super) fn start_fired_record<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn start_fired_record(
+    step: &mut Step<'_>,
     room: RoomId,
     old: Option<&StateEntry>,
     new: &StateEntry,
@@ -73,7 +73,7 @@ pub(super) fn start_fired_record<R: Rows>(
 
 /// Moves a repeating schedule back to its first unfired occurrence after `now_ms`. A suspended schedule stays
 /// suspended.
-pub(super) fn rewind_schedule<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
+pub(super) fn rewind_schedule(step: &mut Step<'_>, state: &mut RoomState, entry: &StateEntry, now_ms: u64) {
     let fired = FiredOccurrences::load(step.rows, state.id, entry);
     if let Some(due_ms) = fired.next_after(clamp_to_signing_time(entry, now_ms)).filter(|due_ms| *due_ms < entry.due_ms)
     {
@@ -91,8 +91,8 @@ fn clamp_to_signing_time(entry: &StateEntry, time_ms: u64) -> u64 {
 
 /// Publishes the message of a schedule that is due at `now_ms`, and advances the schedule. If the schedule may not
 /// fire, suspends it instead.
-pub(super) fn fire_schedule<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(super) fn fire_schedule(
+    step: &mut Step<'_>,
     state: &mut RoomState,
     entry: &StateEntry,
     now_ms: u64,
@@ -129,7 +129,7 @@ pub(super) fn fire_schedule<R: Rows>(
 
 /// Resumes a suspended schedule. A one-time schedule is due at its original time, and a repeating schedule at its next
 /// occurrence.
-pub(super) fn resume_schedule<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, entry: &StateEntry) {
+pub(super) fn resume_schedule(step: &mut Step<'_>, state: &mut RoomState, entry: &StateEntry) {
     let now_ms = step.now();
     let fired = FiredOccurrences::load(step.rows, state.id, entry);
     let due_ms = match entry.timetable().and_then(|timetable| timetable.times.as_ref()) {
@@ -169,8 +169,8 @@ fn build_scheduled_message(epoch: u64, entry: &StateEntry, due_ms: u64, missed: 
 
 /// Appends a schedule's message to the room. Its producer id is the schedule's revision, and its message number is the
 /// count of firings.
-fn publish_scheduled_message<R: Rows>(
-    step: &mut Step<'_, R>,
+fn publish_scheduled_message(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     entry: &StateEntry,
     message: OutgoingMessage,

@@ -27,8 +27,8 @@ fn lost_access_reason(user: &str) -> String {
 }
 
 /// Returns the reason why a schedule must be suspended, or `None` if it may fire.
-pub(super) fn suspension_reason<R: Rows>(
-    rows: &R,
+pub(super) fn suspension_reason(
+    rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     entry: &StateEntry,
     quotas: Option<&Quotas>,
@@ -59,13 +59,13 @@ fn has_suspended_schedules(size: Option<StateSize>) -> bool {
 
 /// Starts a review that resumes the shard's suspended schedules where possible. Call it after a user's status, role or
 /// grants have changed.
-pub(crate) fn resume_schedules_in_shard<R: Rows>(step: &mut Step<'_, R>) {
+pub(crate) fn resume_schedules_in_shard(step: &mut Step<'_>) {
     resume_schedules_from(step, RoomId([0; 16]), "");
 }
 
 /// Starts a review that resumes a room's suspended schedules where possible. Call it after the room's members have
 /// changed.
-pub(crate) fn resume_schedules_in_room<R: Rows>(step: &mut Step<'_, R>, room: RoomId) {
+pub(crate) fn resume_schedules_in_room(step: &mut Step<'_>, room: RoomId) {
     if has_suspended_schedules(RoomState::load(step.rows, room).row.size) {
         resume_schedules_from(step, room, "");
     }
@@ -73,7 +73,7 @@ pub(crate) fn resume_schedules_in_room<R: Rows>(step: &mut Step<'_, R>, room: Ro
 
 /// Resumes the suspended schedules whose authors have regained access. Starts after the schedule `after` in the room
 /// `first`, and continues with all later rooms, up to the limit for one log entry.
-pub(super) fn resume_schedules_from<R: Rows>(step: &mut Step<'_, R>, first: RoomId, after: &str) {
+pub(super) fn resume_schedules_from(step: &mut Step<'_>, first: RoomId, after: &str) {
     if step.group.feature_level < SUCCESSION_LEVEL
         || !has_suspended_schedules(step.group.state.and_then(|state| state.size))
     {
@@ -105,7 +105,7 @@ pub(super) fn resume_schedules_from<R: Rows>(step: &mut Step<'_, R>, first: Room
 
 /// Resumes a schedule that was suspended for lost access, if its author may publish again. Quotas and revoked devices
 /// are unknown to the shard, so the tick checks them before the schedule fires.
-fn resume_if_authorized<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &StateEntry) {
+fn resume_if_authorized(step: &mut Step<'_>, id: RoomId, entry: &StateEntry) {
     if entry.suspended != lost_access_reason(&entry.user) {
         return;
     }
@@ -117,7 +117,7 @@ fn resume_if_authorized<R: Rows>(step: &mut Step<'_, R>, id: RoomId, entry: &Sta
     }
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the reason why a schedule is suspended, or would be if it were due now. Call it only on a shard.
     pub fn suspension(
         &self,
@@ -129,6 +129,6 @@ impl<R: Rows> Machine<R> {
         if !entry.suspended.is_empty() {
             return Some(entry.suspended.clone());
         }
-        suspension_reason(&self.rows, (room, &self.room(room)?), entry, Some(quotas), revoked_devices)
+        suspension_reason(self.rows(), (room, &self.room(room)?), entry, Some(quotas), revoked_devices)
     }
 }

@@ -15,12 +15,12 @@ use super::{
 };
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
-use crate::rows::{self, Rows};
+use crate::rows;
 
 /// Number of rows that one scan reads. This many values of the maximum size fill a page of results.
 const ROWS_PER_SCAN: usize = 32;
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns the shard's current revision. All state changes in its rooms so far have this revision or a lower one.
     /// Call it only on a shard.
     pub fn state_position(&self) -> u64 {
@@ -29,13 +29,13 @@ impl<R: Rows> Machine<R> {
 
     /// True if a room has ever had keys, locks or schedules. Call it only on a shard.
     pub fn has_state(&self, room: RoomId) -> bool {
-        rows::exists(&self.rows, &Key::RoomState(room))
+        rows::exists(self.rows(), &Key::RoomState(room))
     }
 
     /// Returns a key, lock or schedule, together with the shard's current revision. Call it only on a shard.
     pub fn state_entry(&self, room: RoomId, kind: StateKind, name: &str) -> GetStateResponse {
         let group = self.group_row();
-        let entry = rows::get(&self.rows, &entry_key(room, kind, name)).filter(|entry| !is_expired(entry, &group));
+        let entry = rows::get(self.rows(), &entry_key(room, kind, name)).filter(|entry| !is_expired(entry, &group));
         GetStateResponse { entry, position: current_revision(&group) }
     }
 
@@ -66,12 +66,12 @@ impl<R: Rows> Machine<R> {
     pub fn state_changes(&self, room: RoomId, kind: StateKind, prefix: &str, after: u64) -> WatchStateResponse {
         let group = self.group_row();
         let created = self.revision_before_creation(room);
-        let floor = RoomState::load(&self.rows, room).row.floor.max(revision_at_last_restore(&group));
+        let floor = RoomState::load(self.rows(), room).row.floor.max(revision_at_last_restore(&group));
         let mut answer =
             WatchStateResponse { position: current_revision(&group).max(created), ..WatchStateResponse::default() };
         // A position from before the room's creation is that of an earlier room with the same subject.
         let is_of_earlier_room = (1..created).contains(&after);
-        let is_lost = after > answer.position || after != created && is_skipped_revision(&self.rows, after);
+        let is_lost = after > answer.position || after != created && is_skipped_revision(self.rows(), after);
         if after < floor || is_of_earlier_room || is_lost {
             return WatchStateResponse { is_reset: true, ..answer };
         }

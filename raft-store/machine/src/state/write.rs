@@ -30,7 +30,7 @@ use crate::publish::id_reused_error;
 use crate::publish::ids::{IdKind, ScopedId};
 use crate::room::access::{self, RoomAccess};
 use crate::room::{closing, is_ephemeral};
-use crate::rows::{self, Rows};
+use crate::rows;
 use crate::step::{CommandReply, Step};
 
 /// A write request whose user has been authorized to change the room's state.
@@ -45,7 +45,7 @@ struct AuthorizedWrite {
     start_ms: u64,
 }
 
-pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateWrite) -> Result<CommandReply, Reject> {
+pub(crate) fn apply_state_write(step: &mut Step<'_>, command: StateWrite) -> Result<CommandReply, Reject> {
     let request = command.request.unwrap_or_default();
     let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
     let user: Handle = parse(&command.user)?;
@@ -74,7 +74,7 @@ pub(crate) fn apply_state_write<R: Rows>(step: &mut Step<'_, R>, command: StateW
 }
 
 /// Reads a room and the user's rights in it. Fails unless the user may change the room's keys, locks and schedules.
-fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
+fn authorize_room(step: &Step<'_>, id: RoomId, user: &Handle) -> Result<(RoomRow, RoomAccess), Reject> {
     require(step.group.feature_level >= STATE_LEVEL, || {
         reject(ErrorCode::VersionSkew, "keys, locks and schedules are not enabled yet; upgrade all nodes")
     })?;
@@ -99,13 +99,13 @@ fn authorize_room<R: Rows>(step: &Step<'_, R>, id: RoomId, user: &Handle) -> Res
 }
 
 /// Returns the lock on which a write depends (`fence`), if that lock is still held under the same fencing token.
-fn find_fenced_lock<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
+fn find_fenced_lock(step: &mut Step<'_>, state: &mut RoomState, fence: &Fence) -> Option<StateEntry> {
     state.read_live_entry(step, StateKind::Lock, &fence.lock).filter(|lock| lock.revision == fence.token)
 }
 
 impl AuthorizedWrite {
     /// Applies the write. If the room already knows the write's id, returns the first answer instead.
-    fn apply_unless_duplicate<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> WriteResult {
+    fn apply_unless_duplicate(mut self, step: &mut Step<'_>, state: &mut RoomState) -> WriteResult {
         let Some(sent) = self.request.id.take() else { return self.apply_write(step, state) };
         let user = self.user.clone();
         let id = ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent };
@@ -131,13 +131,13 @@ impl AuthorizedWrite {
         Ok(answer)
     }
 
-    fn apply_write<R: Rows>(mut self, step: &mut Step<'_, R>, state: &mut RoomState) -> WriteResult {
+    fn apply_write(mut self, step: &mut Step<'_>, state: &mut RoomState) -> WriteResult {
         let kind = self.request.kind();
         let old = state.read_live_entry(step, kind, &self.request.name);
         let revision = old.as_ref().map_or(0, |old| old.revision);
         let reports_ttl = kind == StateKind::Key && step.group.feature_level >= KEPT_EXPIRIES_LEVEL;
         let previous_ttl_ms = old.as_ref().filter(|_| reports_ttl).map_or(0, ttl_ms_of);
-        let answer = |step: &Step<'_, R>, outcome: WriteOutcome| WriteStateResponse {
+        let answer = |step: &Step<'_>, outcome: WriteOutcome| WriteStateResponse {
             outcome: outcome.into(),
             revision,
             previous_ttl_ms,
@@ -220,12 +220,7 @@ impl AuthorizedWrite {
     }
 
     /// Checks that the content is sealed and signed as the room requires. Only readers verify the signature.
-    fn check_encrypted_and_signed<R: Rows>(
-        &self,
-        step: &Step<'_, R>,
-        state: &RoomState,
-        new: &StateEntry,
-    ) -> Result<(), Reject> {
+    fn check_encrypted_and_signed(&self, step: &Step<'_>, state: &RoomState, new: &StateEntry) -> Result<(), Reject> {
         let subject = &self.room.subject;
         let policy = self.room.policy.unwrap_or_default();
         let keyring_id = keyring_of(Some(new));
@@ -275,9 +270,9 @@ impl AuthorizedWrite {
     }
 
     /// Refuses a write that makes the state of the room or the shard grow beyond its limits.
-    fn check_space<R: Rows>(
+    fn check_space(
         &self,
-        step: &Step<'_, R>,
+        step: &Step<'_>,
         state: &RoomState,
         old: Option<&StateEntry>,
         new: &StateEntry,
@@ -321,12 +316,7 @@ fn set_ttl_unless_signed(entry: &mut StateEntry, ttl_ms: u64) {
 /// Returns whether the signed write of a key is based on an outdated or impossible revision. The write states the last
 /// revision that its writer saw, which must lie between the key's last change and the shard's current revision. The
 /// stated revisions of a key therefore increase, which lets a reader recognise an old value.
-fn is_based_on_stale_revision<R: Rows>(
-    step: &Step<'_, R>,
-    state: &RoomState,
-    old: Option<&StateEntry>,
-    new: &StateEntry,
-) -> bool {
+fn is_based_on_stale_revision(step: &Step<'_>, state: &RoomState, old: Option<&StateEntry>, new: &StateEntry) -> bool {
     let is_signed = new.content.as_ref().is_some_and(|content| !content.signature.is_empty());
     // Readers may remember a value that a restore or a rollback has lost.
     let lost = revision_at_last_restore(&step.group).max(revision_at_last_outage(&step.group));
@@ -336,19 +326,19 @@ fn is_based_on_stale_revision<R: Rows>(
 }
 
 /// Returns the highest revision that a signed write may state as the last that its writer saw.
-fn highest_basis<R: Rows>(step: &Step<'_, R>) -> u64 {
+fn highest_basis(step: &Step<'_>) -> u64 {
     current_revision(&step.group).max(revision_at_last_outage(&step.group))
 }
 
 /// Returns the remaining milliseconds of the period after a restore in which no lock is granted. The restore may have
 /// lost a lock whose holder is still running.
-fn lock_pause_after_restore_ms<R: Rows>(step: &Step<'_, R>) -> u64 {
+fn lock_pause_after_restore_ms(step: &Step<'_>) -> u64 {
     let Some(restore) = step.group.restores.last() else { return 0 };
     let started_ms = step.group.state.map_or(0, |state| state.started_ms).max(restore.at_ms);
     started_ms.saturating_add(LOCK_TTL_MAX.as_millis() as u64).saturating_sub(step.now())
 }
 
-pub(crate) fn renew_lock<R: Rows>(step: &mut Step<'_, R>, command: LockRenew) -> Result<CommandReply, Reject> {
+pub(crate) fn renew_lock(step: &mut Step<'_>, command: LockRenew) -> Result<CommandReply, Reject> {
     let request = command.request.unwrap_or_default();
     let id = RoomId::from_bytes(&request.room_id).map_err(invalid)?;
     let user: Handle = parse(&command.user)?;

@@ -31,8 +31,8 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Loads the last write of the client that sent `request`. Returns `None` if the request has no writer id.
-    pub(super) fn load_for_request<R: Rows>(
-        rows: &R,
+    pub(super) fn load_for_request(
+        rows: &dyn Rows,
         state: &RoomState,
         user: &str,
         request: &WriteStateRequest,
@@ -74,7 +74,7 @@ impl Writer {
         })
     }
 
-    pub(super) fn remember<R: Rows>(self, step: &mut Step<'_, R>, state: &mut RoomState, answer: WriteResult) {
+    pub(super) fn remember(self, step: &mut Step<'_>, state: &mut RoomState, answer: WriteResult) {
         if self.last.is_none() {
             state.row.writers += 1;
             schedule_idle_check(step, state, &self.name);
@@ -90,7 +90,7 @@ impl Writer {
     }
 }
 
-fn schedule_idle_check<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name: &str) {
+fn schedule_idle_check(step: &mut Step<'_>, state: &RoomState, name: &str) {
     let due_ms = step.now().saturating_add(WRITER_LIFETIME_MS);
     rows::put(step.rows, &due::writer_idle_check_key(state.id, name, due_ms), &());
 }
@@ -98,7 +98,7 @@ fn schedule_idle_check<R: Rows>(step: &mut Step<'_, R>, state: &RoomState, name:
 /// Forgets a client's last write of a key, lock or schedule if the client has not written since the previous check.
 /// Otherwise schedules another check. Requiring two checks keeps a single jump of the clocks from removing an active
 /// client.
-pub(super) fn forget_writer_if_idle<R: Rows>(step: &mut Step<'_, R>, state: &mut RoomState, name: &str) {
+pub(super) fn forget_writer_if_idle(step: &mut Step<'_>, state: &mut RoomState, name: &str) {
     let place = Key::StateWriter(state.id, name);
     let row: StateWriterRow = rows::get(step.rows, &place).expect("a deadline has its writer");
     if row.is_idle {

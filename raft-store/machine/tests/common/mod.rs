@@ -177,9 +177,19 @@ pub fn cluster_init(shards: u32) -> ClusterInit {
     ClusterInit { cluster_id: CLUSTER.to_bytes(), shards, nodes: (1..=3).map(planned_node).collect() }
 }
 
+/// The rows of a machine that keeps them in memory.
+pub fn rows_of(machine: &Machine) -> &MemoryRows {
+    machine.rows_as()
+}
+
+/// A copy of a machine that keeps its rows in memory.
+pub fn copy_of(machine: &Machine) -> Machine {
+    machine.over(rows_of(machine).clone())
+}
+
 /// A machine with its log. The invariants are checked after each applied entry.
 pub struct Log {
-    pub machine: Machine<MemoryRows>,
+    pub machine: Machine,
     pub entries: Vec<Proposal>,
     pub at_ms: u64,
     pub index: u64,
@@ -277,12 +287,12 @@ impl Log {
 
     /// Applies a command that must be refused, and checks that it changed nothing.
     pub fn refused(&mut self, command: Command) -> Reject {
-        let before = self.machine.rows().clone();
+        let before = rows_of(&self.machine).clone();
         let at = self.machine.log_time();
         let applied = self.apply(command);
         assert!(applied.events.is_empty(), "a refusal has no events: {:?}", applied.events);
         if self.machine.log_time() == at {
-            assert!(without_requests(self.machine.rows()) == without_requests(&before), "a refusal changes no rows");
+            assert!(without_requests(rows_of(&self.machine)) == without_requests(&before), "a refusal changes no rows");
         }
         match applied.reply.reply.unwrap() {
             CommandReply::Rejected(reject) => reject,

@@ -8,7 +8,7 @@ use unibus_proto::log::{ConsumerPut, FeatureLevel, PublishGroup, RoomPurge};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, Header, OutgoingMessage, RoomRole, RosterOp};
 
-use crate::common::{Log, Person, message, room_id};
+use crate::common::{Log, Person, message, room_id, rows_of};
 use crate::consumers::{ROOM, consumer, fetch, put, settle_waiting, which};
 
 #[derive(Clone, Copy, Debug)]
@@ -72,7 +72,7 @@ impl Queue {
 
     /// The number of rows that backlogs are counted in.
     fn rows(&self) -> usize {
-        let rows = self.log.machine.rows().iter();
+        let rows = rows_of(&self.log.machine).iter();
         rows.filter(|(key, _)| [ordinal::SKIP_PAGE, ordinal::EXPIRING].contains(&key[0])).count()
     }
 }

@@ -6,7 +6,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
 use unibus_proto::log::{CommandBatch, Proposal, Tick};
 
-use crate::common::{self, Log, Person, publish, room_id};
+use crate::common::{self, Log, Person, publish, room_id, rows_of};
 
 fn batch(commands: impl IntoIterator<Item = Command>) -> Command {
     let proposal = |command| Proposal { at_ms: 0, command: Some(command), ..Proposal::default() };
@@ -32,7 +32,7 @@ fn a_batch_makes_the_rows_and_replies_that_its_commands_make_one_by_one() {
     let CommandReply::CommandBatch(found) = together.answer(batch(commands())) else { panic!("one reply for each") };
     let expected: Vec<_> = commands().into_iter().map(|command| alone.apply(command).reply).collect();
     assert_eq!(found.replies, expected);
-    assert!(together.machine.rows() == alone.machine.rows(), "rows differ");
+    assert!(rows_of(&together.machine) == rows_of(&alone.machine), "rows differ");
     assert!(together.machine.room(room_id("c.d")).is_some());
 }
 

@@ -12,7 +12,7 @@ use unibus_proto::row::{
 };
 use unibus_proto::v1::{DeviceList, RoomPolicy, RoomRetention, RoomRole, Signed, UserRole, UserStatus};
 
-use crate::common::{self, CLUSTER, Log, Person, cluster_init, derive, producer_id, room_id, user_add};
+use crate::common::{self, CLUSTER, Log, Person, cluster_init, derive, producer_id, room_id, rows_of, user_add};
 
 fn shard() -> MemoryRows {
     let (alice, bob) = (Person::new("alice"), Person::new("bob"));
@@ -28,7 +28,7 @@ fn shard() -> MemoryRows {
     let list = DeviceList { user: "alice".into(), version: 1, bundle_hashes, ..DeviceList::default() };
     let device_list = Some(Signed::sign(CLUSTER, &list, &[&alice.user_key]));
     log.apply(Command::DeviceListPut(DeviceListPut { device_list, bundles: vec![bundle] }));
-    log.machine.into_rows()
+    rows_of(&log.machine).clone()
 }
 
 fn meta() -> MemoryRows {
@@ -38,7 +38,7 @@ fn meta() -> MemoryRows {
     log.apply(user_add(&alice, UserRole::Admin, 1));
     let Command::RoomCreate(create) = alice.create("a.b") else { unreachable!() };
     log.apply(Command::RoomReserve(RoomReserve { event: create.event, actor: create.actor, shard: 1 }));
-    log.machine.into_rows()
+    rows_of(&log.machine).clone()
 }
 
 /// Checks that the rows are sound, and that after `damage` the reported problem contains `word`.

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use prost::Message as _;
-use unibus_machine::Rows as _;
 use unibus_machine::key::Key;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::CONSUMERS_PER_USER_MAX;

@@ -1,7 +1,6 @@
 //! Dead letters in rows of their own: many of them, each with its reason.
 
 use prost::Message as _;
-use unibus_machine::Rows as _;
 use unibus_machine::key::Key;
 use unibus_proto::limits::DEAD_LETTERS_MAX;
 use unibus_proto::log::proposal::Command;
@@ -15,7 +14,7 @@ use unibus_proto::v1::restore_consumer_request::Step;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{ConsumerSettings, DeadMessage, FailureReason, SavedConsumer, SavedJob, Settlement};
 
-use crate::common::{Log, Person, publish, room_id};
+use crate::common::{Log, Person, publish, room_id, rows_of};
 use crate::consumers::{ROOM, WAIT_MS, consumer, fetch, put, settle_waiting, which};
 
 /// A consumer that delivers once, of a room with jobs at the sequences from 1 on.
@@ -99,9 +98,9 @@ fn beyond_the_limit_a_failed_job_waits_and_is_not_lost() {
     let full = consumer(&log);
     assert_eq!((full.dead, full.waiting), (DEAD_LETTERS_MAX, 250));
 
-    let rows = log.machine.rows().len();
+    let rows = rows_of(&log.machine).len();
     log.apply(Command::ConsumerRemove(ConsumerRemove { consumer: which("alice", "work") }));
-    assert!(log.machine.rows().len() < rows - DEAD_LETTERS_MAX as usize);
+    assert!(rows_of(&log.machine).len() < rows - DEAD_LETTERS_MAX as usize);
 }
 
 #[test]

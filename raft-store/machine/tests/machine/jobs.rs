@@ -15,7 +15,7 @@ use unibus_proto::v1::{
     Settlement,
 };
 
-use crate::common::{Log, Person, publish, room_id};
+use crate::common::{Log, Person, copy_of, publish, room_id};
 use crate::consumers::{ROOM, consumer, handed_out, ready_ms, settle_waiting, which};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -367,7 +367,7 @@ proptest! {
             queue.log.at_ms += 51;
         }
 
-        let mut removed = Log { machine: queue.log.machine.clone(), entries: Vec::new(), ..queue.log };
+        let mut removed = Log { machine: copy_of(&queue.log.machine), entries: Vec::new(), ..queue.log };
         removed.answer(Command::ConsumerRemove(ConsumerRemove { consumer: which("alice", "work") }));
         queue.log.pass(HOUR_MS);
         let mut finished = queue.work(Outcome::Ack);

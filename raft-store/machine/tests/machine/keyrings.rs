@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_machine::Rows;
 use unibus_machine::key::Key;
 use unibus_machine::level::ENDED_INVITATIONS_LEVEL;
 use unibus_machine::level::{GUESTS_LEVEL, KEYRINGS_LEVEL};
@@ -15,7 +14,7 @@ use unibus_proto::row::KeyPoolRow;
 use unibus_proto::row::WriterRow;
 use unibus_proto::v1::*;
 
-use crate::common::{CLUSTER, Log, PLAIN, Person, derive, publish, room_id, short};
+use crate::common::{CLUSTER, Log, PLAIN, Person, derive, publish, room_id, rows_of, short};
 
 const ROOM: &str = "ops.jobs";
 const HOUR_MS: u64 = 3_600_000;
@@ -133,7 +132,7 @@ impl Scene {
 
     /// Number of rows of keyrings, wraps, tickets, writers and their deadlines.
     fn key_rows(&self) -> usize {
-        self.log.machine.rows().iter().filter(|(key, _)| (39..=44).contains(&key[0])).count()
+        rows_of(&self.log.machine).iter().filter(|(key, _)| (39..=44).contains(&key[0])).count()
     }
 }
 
@@ -361,9 +360,9 @@ fn a_user_has_a_daily_quota_of_keyrings() {
     let first = scene.put();
     let place = Key::Writer(room_id(ROOM), "alice").encode();
     let rows = scene.log.machine.rows_mut();
-    let writer = WriterRow::decode(Rows::get(rows, &place).unwrap()).unwrap();
+    let writer = WriterRow::decode(rows.get(&place).unwrap()).unwrap();
     let full = WriterRow { keyrings: KEYRINGS_PER_DAY_MAX, ..writer };
-    Rows::put(rows, place, full.encode_to_vec().into());
+    rows.put(place, full.encode_to_vec().into());
 
     let (_, another) = scene.keyring(&scene.alice, "others");
     assert_eq!(scene.log.refused(Command::KeyringPut(another.clone())).code, "QUOTA_EXCEEDED");
@@ -389,9 +388,9 @@ fn messages_keys_and_schedules_each_have_their_own_quota_of_keyrings() {
         scene.put();
         let place = Key::Writer(room_id(ROOM), "alice").encode();
         let rows = scene.log.machine.rows_mut();
-        let writer = WriterRow::decode(Rows::get(rows, &place).unwrap()).unwrap();
+        let writer = WriterRow::decode(rows.get(&place).unwrap()).unwrap();
         let used = WriterRow { keyrings, state_keyrings, schedule_keyrings, ..writer };
-        Rows::put(rows, place, used.encode_to_vec().into());
+        rows.put(place, used.encode_to_vec().into());
 
         let uses = [("message", false, false), ("key", true, false), ("schedule", true, true)];
         let found = uses.map(|(audience, is_for_state, is_for_schedule)| {

@@ -21,7 +21,7 @@ use unibus_proto::v1::{
     OutgoingMessage, RoomPolicy, RoomRole, RosterOp, SealedBody, Signed, UserStatus,
 };
 
-use crate::common::{self, CLUSTER, Log, PLAIN, Person, derive, short};
+use crate::common::{self, CLUSTER, Log, PLAIN, Person, copy_of, derive, short};
 
 fn name(person: &Person) -> DeviceName {
     DeviceName { user: person.handle.to_string(), device_id: person.bundle.device_id.clone() }
@@ -193,7 +193,7 @@ fn a_device_that_has_read_letters_which_a_rollback_has_lost_gets_the_new_ones() 
     let alice = Person::new("alice");
     let mut log = Log::with_devices(&[&alice]);
     log.answer(Command::FeatureLevel(FeatureLevel { level: ROLLBACKS_LEVEL }));
-    let copy = log.machine.clone();
+    let copy = copy_of(&log.machine);
     log.answer(send(1, &alice, vec![letter(&alice, "lost"), letter(&alice, "lost too")]));
     let read = log.machine.mail(&alice.handle, alice.device(), 0)[1].sequence;
 

@@ -1,7 +1,6 @@
 //! The logs of 0.4.0 that set the policy on the oldest client and record older clients still give the same results.
 
 use prost::Message;
-use unibus_machine::Rows;
 use unibus_machine::key::Key;
 use unibus_machine::level::RUNS_LEVEL;
 use unibus_proto::code::ErrorCode;

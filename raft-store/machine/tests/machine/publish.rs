@@ -1,15 +1,15 @@
 //! Producers and publishing, one promise per test.
 
 use prost::Message as _;
+use unibus_machine::Event;
 use unibus_machine::key::range_of_answers;
-use unibus_machine::{Event, Rows};
 use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_QUESTION, PRODUCER_WINDOW};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{PublishGroup, RoomCreate, SegmentSealed, Tick};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{Header, OutgoingMessage, RoomPolicy, RoomRetention, RoomRole, RosterOp, SealedBody};
 
-use crate::common::{self, Log, PLAIN, Person, message, outcomes, publish, short};
+use crate::common::{self, Log, PLAIN, Person, message, outcomes, publish, rows_of, short};
 
 const DAY_MS: u64 = 24 * 3600 * 1_000;
 
@@ -37,12 +37,12 @@ fn a_retry_gets_the_first_answer() {
 fn a_gap_changes_nothing_and_names_the_expected_number() {
     let (mut log, alice, ..) = room();
     log.publish(alice.group("a.b", "p", 1, &["one"]));
-    let before = log.machine.rows().clone();
+    let before = rows_of(&log.machine).clone();
     let outcomes = log.publish(alice.group("a.b", "p", 3, &["three", "four"]));
     assert_eq!(short(&outcomes), ["2 OUT_OF_ORDER"]);
     let Some(Outcome::Reject(reject)) = &outcomes[0].outcome else { panic!() };
     assert_eq!(reject.expected, 2);
-    assert_eq!(log.machine.rows(), &before);
+    assert_eq!(rows_of(&log.machine), &before);
 }
 
 #[test]
@@ -306,10 +306,10 @@ fn an_open_segment_is_cut_before_it_is_full_once_nobody_reads_it() {
 #[test]
 fn a_batch_writes_a_row_per_group_and_not_per_message() {
     let (mut log, alice, ..) = room();
-    let before = log.machine.rows().len();
+    let before = rows_of(&log.machine).len();
     let bodies = vec!["x"; 256];
     log.publish(alice.group("a.b", "p", 1, &bodies));
-    let grown = log.machine.rows().len() - before;
+    let grown = rows_of(&log.machine).len() - before;
     assert_eq!(grown, 8, "the producer, its count and its deadline, and five pages of answers");
     let (from, to) = range_of_answers(common::room_id("a.b"), common::producer_id("p"));
     let pages = log.machine.rows().scan(&from, &to, 100);

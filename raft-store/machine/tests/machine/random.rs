@@ -11,7 +11,7 @@ use unibus_proto::log::{PublishGroup, Tick, UserAttach};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{PublishOutcome, RoomPolicy, RoomRetention, RoomRole, RosterOp};
 
-use crate::common::{self, Log, Person, message, room_id, short};
+use crate::common::{self, Log, Person, message, room_id, rows_of, short};
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
 const ROOMS: [&str; 2] = ["a.b", "c.d"];
@@ -196,7 +196,7 @@ fn replay(log: &Log) -> (MemoryRows, Vec<Applied>) {
     let entries = log.entries.iter().zip(1..);
     let entry = |index| Entry { group: common::SHARD, index, term: 1 };
     let applied = entries.map(|(proposal, index)| machine.apply(entry(index), proposal.clone())).collect();
-    (machine.into_rows(), applied)
+    (rows_of(&machine).clone(), applied)
 }
 
 proptest! {
@@ -207,7 +207,7 @@ proptest! {
         let mut run = Run::new();
         ops.iter().for_each(|op| run.step(op));
         let (rows, applied) = replay(&run.log);
-        prop_assert!(&rows == run.log.machine.rows(), "rows differ");
+        prop_assert!(&rows == rows_of(&run.log.machine), "rows differ");
         prop_assert!(applied == run.applied, "replies or events differ");
     }
 
@@ -217,10 +217,10 @@ proptest! {
         // Time does not advance here, since a retired producer has no answers left.
         ops.iter().filter(|op| !matches!(op, Op::Tick { .. })).for_each(|op| run.step(op));
         for (group, first) in std::mem::take(&mut run.decided) {
-            let before = run.log.machine.rows().clone();
+            let before = rows_of(&run.log.machine).clone();
             let again = run.log.publish(group);
             prop_assert_eq!(short(&again), merged(&first));
-            prop_assert!(&before == run.log.machine.rows(), "a retry changes nothing");
+            prop_assert!(&before == rows_of(&run.log.machine), "a retry changes nothing");
         }
     }
 

@@ -14,7 +14,7 @@ use unibus_proto::log::{
 };
 use unibus_proto::v1::{Grant, NodeState, UserRole, UserStatus};
 
-use crate::common::{self, Log, Person, cluster_init, room_id};
+use crate::common::{self, Log, Person, cluster_init, room_id, rows_of};
 
 const USERS: [&str; 3] = ["alice", "bob", "carol"];
 const ROOMS: [&str; 3] = ["a", "a.b", "c"];
@@ -162,7 +162,7 @@ fn replay(log: &Log) -> (MemoryRows, Vec<Applied>) {
     let entry = |index| Entry { group: GroupId::META, index, term: 1 };
     let entries = log.entries.iter().zip(1..);
     let applied = entries.map(|(proposal, index)| machine.apply(entry(index), proposal.clone())).collect();
-    (machine.into_rows(), applied)
+    (rows_of(&machine).clone(), applied)
 }
 
 proptest! {
@@ -203,7 +203,7 @@ proptest! {
             had_admin = has_admin;
         }
         let (rows, again) = replay(&log);
-        prop_assert!(&rows == log.machine.rows(), "rows differ");
+        prop_assert!(&rows == rows_of(&log.machine), "rows differ");
         prop_assert!(again == applied, "replies or events differ");
     }
 }
@@ -213,7 +213,7 @@ proptest! {
 fn a_tick_is_bounded() {
     let mut machine = Machine::new(GroupId::META, common::CLUSTER, MemoryRows::default());
     let mut index = 0;
-    let mut apply = |machine: &mut Machine<MemoryRows>, at_ms, command| {
+    let mut apply = |machine: &mut Machine, at_ms, command| {
         index += 1;
         let proposal = unibus_proto::log::Proposal { at_ms, command: Some(command), ..Default::default() };
         machine.apply(Entry { group: GroupId::META, index, term: 1 }, proposal)

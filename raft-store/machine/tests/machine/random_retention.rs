@@ -13,7 +13,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{PublishGroup, SegmentSealed, Tick};
 use unibus_proto::v1::{Delivery, OutgoingMessage, RoomPolicy, RoomRetention, RosterOp, delivery};
 
-use crate::common::{self, Log, PLAIN, Person, publish, room_id};
+use crate::common::{self, Log, PLAIN, Person, publish, room_id, rows_of};
 
 const ROOMS: [&str; 2] = ["a.b", "c.d"];
 const SEGMENT_BYTES: u64 = 3_000;
@@ -257,10 +257,10 @@ proptest! {
         let mut replica = machine(MemoryRows::default());
         for (index, proposal) in (1..).zip(entries) {
             if index == cut as u64 + 1 {
-                replica = machine(replica.rows().clone());
+                replica = machine(rows_of(&replica).clone());
             }
             replica.apply(Entry { group: common::SHARD, index, term: 1 }, proposal);
         }
-        prop_assert!(replica.rows() == run.log.machine.rows(), "rows differ");
+        prop_assert!(rows_of(&replica) == rows_of(&run.log.machine), "rows differ");
     }
 }

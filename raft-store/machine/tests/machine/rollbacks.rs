@@ -6,7 +6,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{PublishGroup, RoomPurge};
 use unibus_proto::position::DatedHistory;
 
-use crate::common::{Log, Person, room_id, short};
+use crate::common::{Log, Person, copy_of, room_id, short};
 use crate::consumers::ROOM;
 use crate::restores::replies;
 
@@ -29,7 +29,7 @@ fn publish<const N: usize>(log: &mut Log) -> [u64; N] {
 /// Copies the rows after message 1, publishes the messages 2 to 4, and goes back to the copy. Returns the four times.
 fn roll_back(log: &mut Log) -> [u64; 4] {
     let [kept] = publish(log);
-    let copy = log.machine.clone();
+    let copy = copy_of(&log.machine);
     let [second, third, fourth] = publish(log);
     log.machine = copy;
     [kept, second, third, fourth]
@@ -81,7 +81,7 @@ fn restarts_and_retention_cut_nothing() {
 fn a_reader_starts_again_if_the_disks_return_to_what_a_rollback_had_lost() {
     let mut log = new_room();
     publish::<1>(&mut log);
-    let copy = log.machine.clone();
+    let copy = copy_of(&log.machine);
     publish::<3>(&mut log);
     let original = std::mem::replace(&mut log.machine, copy);
     log.restart_after(100);

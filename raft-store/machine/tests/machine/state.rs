@@ -13,7 +13,7 @@ use unibus_proto::log::{
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 
-use crate::common::{CLUSTER, Log, PLAIN, Person, room_id};
+use crate::common::{CLUSTER, Log, PLAIN, Person, copy_of, room_id, rows_of};
 
 const ROOM: &str = "ops.state";
 const SECOND: u64 = 1_000;
@@ -567,7 +567,7 @@ fn more_schedules_than_one_entry_handles_resume_after_a_reinstatement() {
     let mut scene = Scene::new();
     let mut limits = unibus_machine::Limits::default();
     limits.tick_rows = 2;
-    scene.log.machine = scene.log.machine.clone().with_limits(limits);
+    scene.log.machine = copy_of(&scene.log.machine).with_limits(limits);
     for number in 0..7 {
         scene.write(schedule(&number.to_string(), Times::AtMs(MINUTE)));
     }
@@ -699,7 +699,7 @@ fn a_removed_room_leaves_no_state() {
     for _ in 0..2 {
         scene.tick(HOUR);
     }
-    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] < 70));
+    assert!(rows_of(&scene.log.machine).iter().all(|(key, _)| key[0] < 70));
 }
 
 /// Removes a room 20 s after these locks were acquired in it.
@@ -725,7 +725,7 @@ fn the_held_locks_of_removed_rooms_are_paused_in_a_shard_with_another_log_time()
     assert_eq!(["first", "second"].map(|name| scene.acquire(name)), [0, 10 * SECOND]);
     scene.tick(10 * SECOND);
     assert_eq!(scene.acquire("second"), 0);
-    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] != ordinal::LOCK_PAUSES));
+    assert!(rows_of(&scene.log.machine).iter().all(|(key, _)| key[0] != ordinal::LOCK_PAUSES));
 }
 
 #[test]
@@ -824,7 +824,7 @@ fn locks_are_orphaned_and_schedules_rewound_only_from_level_13() {
     let mut scene = at_level_12();
     scene.write(schedule("beat", Times::EveryMs(MINUTE)));
     assert_eq!(scene.tick_at(MINUTE), ["beat 60000"]);
-    assert!(scene.log.machine.rows().iter().all(|(key, _)| key[0] != ordinal::FIRED));
+    assert!(rows_of(&scene.log.machine).iter().all(|(key, _)| key[0] != ordinal::FIRED));
 
     scene.log.answer(Command::FeatureLevel(FeatureLevel { level: 13 }));
     scene.tick_at(HOUR);
@@ -876,7 +876,7 @@ fn write_later(scene: &mut Scene, name: &str) -> u64 {
 fn a_watch_begins_again_only_if_a_rollback_has_lost_its_revision() {
     let mut scene = Scene::new();
     let kept = write_later(&mut scene, "kept");
-    let copy = scene.log.machine.clone();
+    let copy = copy_of(&scene.log.machine);
     let lost = write_later(&mut scene, "lost");
 
     scene.log.machine = copy;

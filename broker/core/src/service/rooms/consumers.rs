@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{KEYS_AHEAD_MAX, Machine, Rows, StoredDelivery, is_search, other_key};
+use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search, other_key};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
@@ -90,7 +90,7 @@ impl AuthorizedConsumer {
 
     /// Checks whether the consumer has jobs that other workers could not decrypt, but that the caller can, because the
     /// caller joined the encrypted room earlier. If so, returns the sequence at which the caller joined.
-    fn declined_jobs_start_sequence<R: Rows>(&self, machine: &Machine<R>) -> Option<u64> {
+    fn declined_jobs_start_sequence(&self, machine: &Machine) -> Option<u64> {
         self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{select_all, try_join_all};
 use tokio::task::yield_now;
-use unibus_machine::{Machine, Rows};
+use unibus_machine::Machine;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::FETCH_WAIT_MAX;
@@ -48,7 +48,7 @@ impl FilterConsumerId {
 
     /// Returns true if the shard whose state is `machine` has a consumer with this owner and name, whose filter matches
     /// at least the same rooms as this one's.
-    fn is_covered_in_shard<R: Rows>(&self, machine: &Machine<R>) -> bool {
+    fn is_covered_in_shard(&self, machine: &Machine) -> bool {
         let found = machine.filter_consumers(&self.user, Some(&self.name));
         found
             .iter()
@@ -299,7 +299,7 @@ impl<E: Env> Service<E> {
 
 /// Returns true if `room` matches the filter of the consumer `named`, and `actor` may fetch that consumer's jobs in the
 /// room.
-fn may_fetch_in_room<R: Rows>(machine: &Machine<R>, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
+fn may_fetch_in_room(machine: &Machine, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
     let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
     if !readable(&named.user).is_some_and(|(row, _)| named.matches_room(&row)) {
         return false;

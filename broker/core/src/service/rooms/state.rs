@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use unibus_machine::Machine;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
@@ -16,7 +17,7 @@ use unibus_proto::v1::{
 };
 use unibus_proto::validate::check_write;
 use unibus_raft_store::env::{Env, timeout};
-use unibus_raft_store::{GroupMachine, mutants};
+use unibus_raft_store::mutants;
 
 use super::keyrings::parse_optional_id;
 use crate::service::permit::{Action, Permit, RoomLookup};
@@ -208,7 +209,7 @@ impl<E: Env> Service<E> {
 
     /// Runs `read` on the local replica of a room's shard. Fails unless the caller may read the room in that same
     /// state.
-    fn read_state<T>(&self, caller: &Caller, permit: &Permit, read: impl FnOnce(&GroupMachine) -> T) -> Outcome<T> {
+    fn read_state<T>(&self, caller: &Caller, permit: &Permit, read: impl FnOnce(&Machine) -> T) -> Outcome<T> {
         let (user, _) = caller.user()?;
         let found = self.shards().group(permit.shard)?.view(|machine| {
             machine.room_access(permit.room, user).filter(|(_, may)| may.subscribe).map(|_| read(machine))

@@ -7,11 +7,11 @@ use openraft_rt::{AsyncRuntime, Instant};
 use unibus_client::e2e::{KeyStore, Sealer};
 use unibus_client::state::StateError;
 use unibus_client::{Error, Item, Start, SubscribeOptions};
+use unibus_machine::Machine;
 use unibus_proto::id::NodeId;
 use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, SCHEDULE_HEADER};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{StateEntry, Timetable};
-use unibus_raft_store::GroupMachine;
 
 use super::schedules::HEARTBEAT;
 use super::watches::{KINDS, watched};
@@ -49,7 +49,7 @@ async fn comes_true(holds: impl Fn() -> bool) -> bool {
 
 impl Site {
     /// Looks into a node's replica of the room. Unlike a client's read, this never makes the node handle a deadline.
-    fn view<T>(&self, id: NodeId, look: impl FnOnce(&GroupMachine) -> T) -> Option<T> {
+    fn view<T>(&self, id: NodeId, look: impl FnOnce(&Machine) -> T) -> Option<T> {
         let node = self.run.cluster.node(id)?;
         let mut groups = self.run.cluster.groups().filter_map(|group| node.store().group(group));
         Some(groups.find(|group| group.view(|machine| machine.has_state(self.room)))?.view(look))

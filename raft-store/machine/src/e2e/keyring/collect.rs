@@ -16,42 +16,32 @@ use crate::step::Step;
 const HOUR_MS: u64 = 3_600 * 1_000;
 
 /// Returns the current log time plus `delay_ms`, rounded up to a full hour so that one tick checks many keys.
-fn next_check_time_ms<R: Rows>(step: &Step<'_, R>, delay_ms: u64) -> u64 {
+fn next_check_time_ms(step: &Step<'_>, delay_ms: u64) -> u64 {
     step.now().saturating_add(delay_ms).div_ceil(HOUR_MS).saturating_mul(HOUR_MS)
 }
 
-fn store_deadline<R: Rows>(step: &mut Step<'_, R>, due: &Key<'_>) {
+fn store_deadline(step: &mut Step<'_>, due: &Key<'_>) {
     step.rows.put(due.encode(), Default::default());
 }
 
 /// Schedules the first garbage collection check of a new keyring.
-pub(super) fn schedule_keyring_check<R: Rows>(step: &mut Step<'_, R>, room: RoomId, keyring: [u8; 32]) {
+pub(super) fn schedule_keyring_check(step: &mut Step<'_>, room: RoomId, keyring: [u8; 32]) {
     store_deadline(step, &Key::KeyringDue(next_check_time_ms(step, HOUR_MS), room, keyring));
 }
 
 /// Schedules the first garbage collection check of a new ticket (a session key that is encrypted under a keyring).
-pub(super) fn schedule_ticket_check<R: Rows>(
-    step: &mut Step<'_, R>,
-    room: RoomId,
-    keyring: [u8; 32],
-    session: [u8; 32],
-) {
+pub(super) fn schedule_ticket_check(step: &mut Step<'_>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
     store_deadline(step, &Key::TicketDue(next_check_time_ms(step, HOUR_MS), room, keyring, session));
 }
 
 /// Reads a room's row, unless the room was removed.
-fn read_live_room<R: Rows>(rows: &R, room: RoomId) -> Option<RoomRow> {
+fn read_live_room(rows: &dyn Rows, room: RoomId) -> Option<RoomRow> {
     rows::get(rows, &Key::Room(room)).filter(|row| !closing::is_closed(row))
 }
 
 /// Deletes a ticket (a session key that is encrypted under a keyring) if no stored message needed it at this check and
 /// the previous one. Otherwise schedules the next check.
-pub(crate) fn delete_ticket_if_unused<R: Rows>(
-    step: &mut Step<'_, R>,
-    room: RoomId,
-    keyring: [u8; 32],
-    session: [u8; 32],
-) {
+pub(crate) fn delete_ticket_if_unused(step: &mut Step<'_>, room: RoomId, keyring: [u8; 32], session: [u8; 32]) {
     let place = Key::Ticket(room, keyring, session);
     let Some(row) = rows::get::<TicketRow>(step.rows, &place) else { return };
     let is_needed = read_live_room(step.rows, room)
@@ -67,12 +57,7 @@ pub(crate) fn delete_ticket_if_unused<R: Rows>(
 /// Deletes a keyring if it was not needed at this check and the previous one. Otherwise schedules the next check. A
 /// device's current keyring counts as needed even if no stored message uses it, because ephemeral rooms store no
 /// messages.
-pub(crate) fn delete_keyring_if_unused<R: Rows>(
-    step: &mut Step<'_, R>,
-    room: RoomId,
-    id: [u8; 32],
-    budget: &mut DeletionBudget,
-) {
+pub(crate) fn delete_keyring_if_unused(step: &mut Step<'_>, room: RoomId, id: [u8; 32], budget: &mut DeletionBudget) {
     let place = Key::Keyring(room, id);
     let row: KeyringRow = rows::get(step.rows, &place).expect("a deadline has its keyring");
     let terms = decode_keyring_terms(&row);

@@ -12,8 +12,8 @@ use crate::step::Step;
 
 /// Returns whether `device` may encrypt a key, lock or schedule under `keyring`. That requires that every current
 /// reader can get the keyring from this shard.
-pub(crate) fn may_encrypt_state_with<R: Rows>(
-    step: &Step<'_, R>,
+pub(crate) fn may_encrypt_state_with(
+    step: &Step<'_>,
     (id, room): (RoomId, &RoomRow),
     device: DeviceId,
     keyring: &[u8],
@@ -27,7 +27,7 @@ pub(crate) fn may_encrypt_state_with<R: Rows>(
 
 /// Updates the reference counts of two keyrings when a key, lock or schedule is encrypted under the keyring `to`
 /// instead of `from`. An empty id means no keyring.
-pub(crate) fn move_keyring_reference<R: Rows>(rows: &mut R, room: RoomId, from: &[u8], to: &[u8]) {
+pub(crate) fn move_keyring_reference(rows: &mut dyn Rows, room: RoomId, from: &[u8], to: &[u8]) {
     if from != to {
         update_keyring_row(rows, room, from, |row| row.entries = row.entries.saturating_sub(1));
         update_keyring_row(rows, room, to, |row| row.entries += 1);
@@ -36,13 +36,13 @@ pub(crate) fn move_keyring_reference<R: Rows>(rows: &mut R, room: RoomId, from: 
 
 /// Records that a schedule has published the message at `sequence` under `keyring`, so that the keyring is kept as long
 /// as that message.
-pub(crate) fn record_scheduled_message<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], sequence: Sequence) {
+pub(crate) fn record_scheduled_message(rows: &mut dyn Rows, room: RoomId, keyring: &[u8], sequence: Sequence) {
     update_keyring_row(rows, room, keyring, |row| row.end_sequence = sequence.0 + 1);
 }
 
 /// Applies `change` to a keyring's row, and marks the keyring as used. Does nothing if the keyring is missing, because
 /// a removed room may lose its keyrings before its state.
-fn update_keyring_row<R: Rows>(rows: &mut R, room: RoomId, keyring: &[u8], change: impl FnOnce(&mut KeyringRow)) {
+fn update_keyring_row(rows: &mut dyn Rows, room: RoomId, keyring: &[u8], change: impl FnOnce(&mut KeyringRow)) {
     let Ok(keyring) = keyring.try_into() else { return };
     let place = Key::Keyring(room, keyring);
     if let Some(mut row) = rows::get::<KeyringRow>(rows, &place) {

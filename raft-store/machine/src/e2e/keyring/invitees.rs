@@ -28,7 +28,7 @@ const KEYRINGS_PER_SCAN: usize = 256;
 
 /// Stores or deletes a room's open invitation. It also starts a new generation of encryption keys (an epoch), which
 /// makes running publishers fetch the list of readers again.
-pub(crate) fn set_invitee<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> Result<CommandReply, Reject> {
+pub(crate) fn set_invitee(step: &mut Step<'_>, set: InviteeSet) -> Result<CommandReply, Reject> {
     require(step.group.feature_level >= INVITEES_LEVEL, || {
         reject(ErrorCode::VersionSkew, "invitations get no keys until every node knows that; upgrade the nodes")
     })?;
@@ -73,17 +73,17 @@ pub(crate) fn set_invitee<R: Rows>(step: &mut Step<'_, R>, set: InviteeSet) -> R
     Ok(done())
 }
 
-fn deletes_wraps<R: Rows>(step: &Step<'_, R>) -> bool {
+fn deletes_wraps(step: &Step<'_>) -> bool {
     step.group.feature_level >= ENDED_INVITATIONS_LEVEL
 }
 
 /// Deletes the wraps for `reader` in a room, except those of the keyrings for which `is_kept` is true. Returns the
 /// numbers of keyrings whose wraps were deleted and kept.
-fn delete_wraps<R: Rows>(
-    step: &mut Step<'_, R>,
+fn delete_wraps(
+    step: &mut Step<'_>,
     room: RoomId,
     reader: DeviceId,
-    is_kept: impl Fn(&R, [u8; 32]) -> bool,
+    is_kept: impl Fn(&dyn Rows, [u8; 32]) -> bool,
 ) -> (usize, usize) {
     let mut deleted = 0;
     let mut kept = 0;
@@ -113,7 +113,7 @@ fn delete_wraps<R: Rows>(
 
 /// Makes space for the invitation of `user` by deleting the room's expired invitations. Fails if the open invitations
 /// of other users have reached the limit.
-fn make_space_for_invitee<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &Handle) -> Result<(), Reject> {
+fn make_space_for_invitee(step: &mut Step<'_>, room: RoomId, user: &Handle) -> Result<(), Reject> {
     let others =
         read_room_invitations(step.rows, room).into_iter().map(|(_, it)| it).filter(|it| it.user != user.as_str());
     // If wraps are deleted, the leader of meta ends expired invitations, by the time on which most clocks agree.
@@ -131,8 +131,8 @@ fn make_space_for_invitee<R: Rows>(step: &mut Step<'_, R>, room: RoomId, user: &
 /// Deletes the wraps of a member's invitation that the member does not need, and the invitation with the last of them.
 /// The member needs no history that the room does not share, and no keyring that `device` has wrapped for itself. Does
 /// nothing if `user` is no member or has no invitation.
-pub(crate) fn settle_joined_invitee<R: Rows>(
-    step: &mut Step<'_, R>,
+pub(crate) fn settle_joined_invitee(
+    step: &mut Step<'_>,
     (id, room): (RoomId, &RoomRow),
     user: &Handle,
     device: Option<DeviceId>,
@@ -144,7 +144,7 @@ pub(crate) fn settle_joined_invitee<R: Rows>(
         return rows::delete(step.rows, &place);
     }
 
-    let is_needed = |rows: &R, keyring: [u8; 32]| {
+    let is_needed = |rows: &dyn Rows, keyring: [u8; 32]| {
         let is_taken = device.is_some_and(|device| rows::exists(rows, &Key::Wrap(id, keyring, device, device)));
         !is_taken && is_due(rows, (id, room), keyring, member.since_sequence)
     };
@@ -159,7 +159,7 @@ pub(crate) fn settle_joined_invitee<R: Rows>(
 
 /// Returns whether a user who joined by invitation at the sequence `since` may have a keyring. A keyring that fell out
 /// of use before then is history, which the room may not share.
-fn is_due<R: Rows>(rows: &R, (id, room): (RoomId, &RoomRow), keyring: [u8; 32], since: u64) -> bool {
+fn is_due(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), keyring: [u8; 32], since: u64) -> bool {
     let is_in_use = |row: KeyringRow| row.entries > 0 || since < row.end_sequence;
     room.policy.is_some_and(|policy| policy.share_history)
         || rows::get::<KeyringRow>(rows, &Key::Keyring(id, keyring)).is_some_and(is_in_use)
@@ -172,7 +172,7 @@ fn reader_of(proof: &RoomInvitationProof) -> DeviceId {
 
 /// Returns the placeholder device id under which keyring secrets are stored for an invited user, who has no device yet.
 /// Returns `None` if the user has no invitation, or it has expired.
-pub(super) fn placeholder_device<R: Rows>(step: &Step<'_, R>, room: RoomId, user: &Handle) -> Option<DeviceId> {
+pub(super) fn placeholder_device(step: &Step<'_>, room: RoomId, user: &Handle) -> Option<DeviceId> {
     let proof: RoomInvitationProof = rows::get(step.rows, &Key::Invitee(room, user.as_str()))?;
     let invitation = decode_invitation(&proof);
     (step.now() < invitation.expires_ms).then(|| stand_in_device(&invitation.invitation_key))
@@ -183,22 +183,22 @@ fn decode_invitation(proof: &RoomInvitationProof) -> RoomInvitation {
     proof.invitation.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
-fn read_room_invitations<R: Rows>(rows: &R, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
+fn read_room_invitations(rows: &dyn Rows, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
     let (from, to) = key::range_of_room(ordinal::INVITEE, room);
     let proofs = rows.scan(&from, &to, INVITEES_MAX).into_iter().map(|(key, value)| rows::decode(&key, value));
     proofs.map(|proof: RoomInvitationProof| (proof.clone(), decode_invitation(&proof))).collect()
 }
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Lists a room's stored invitations, each as its proof and its decoded content, sorted by handle. Some may have
     /// ended. Call it only on a shard.
     pub fn invitees(&self, room: RoomId) -> Vec<(RoomInvitationProof, RoomInvitation)> {
-        read_room_invitations(&self.rows, room)
+        read_room_invitations(self.rows(), room)
     }
 
     /// Returns the stored invitation of a user to a room, which may have ended. Call it only on a shard.
     pub fn invitee(&self, room: RoomId, user: &Handle) -> Option<RoomInvitationProof> {
-        rows::get(&self.rows, &Key::Invitee(room, user.as_str()))
+        rows::get(self.rows(), &Key::Invitee(room, user.as_str()))
     }
 
     /// Returns the first room after `after` that has stored invitations. Call it only on a shard.
@@ -215,18 +215,18 @@ impl<R: Rows> Machine<R> {
     /// Returns whether a user who joined by invitation at the sequence `since` may have the invitation's wraps of a
     /// keyring. Call it only on a shard.
     pub fn is_due_to_invitee(&self, room: (RoomId, &RoomRow), keyring: [u8; 32], since: u64) -> bool {
-        is_due(&self.rows, room, keyring, since)
+        is_due(self.rows(), room, keyring, since)
     }
 
     /// Returns whether the author of an invitation has stopped being an admin of the room since making it, even
     /// briefly. Call it only on a shard.
     pub fn has_inviter_lapsed(&self, room: RoomId, proof: &RoomInvitationProof) -> bool {
-        StoredRoom::load(&self.rows, room).is_some_and(|facts| has_author_lapsed(&facts, &decode_invitation(proof)))
+        StoredRoom::load(self.rows(), room).is_some_and(|facts| has_author_lapsed(&facts, &decode_invitation(proof)))
     }
 
     /// Verifies a room invitation, and returns its content if the holder of its key could join the room at `now_ms`.
     /// Call it only on a shard.
     pub fn open_invitation(&self, room: RoomId, proof: &RoomInvitationProof, now_ms: u64) -> Option<RoomInvitation> {
-        open_invitation(&StoredRoom::load(&self.rows, room)?, self.cluster, proof, now_ms)
+        open_invitation(&StoredRoom::load(self.rows(), room)?, self.cluster, proof, now_ms)
     }
 }

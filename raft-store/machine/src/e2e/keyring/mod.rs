@@ -65,7 +65,7 @@ fn encrypts_room_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
     terms.is_for_state && group.feature_level >= STATE_LEVEL
 }
 
-pub(crate) fn put_keyring<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
+pub(crate) fn put_keyring(step: &mut Step<'_>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
     let signed = put.keyring.unwrap_or_default();
     let actor = put.actor.unwrap_or_default();
     let keyring = verify_keyring(step.cluster, &signed, &actor)?;
@@ -100,11 +100,7 @@ pub(crate) fn put_keyring<R: Rows>(step: &mut Step<'_, R>, put: PutKeyringReques
 }
 
 /// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
-fn authorize_keyring_writer<R: Rows>(
-    step: &Step<'_, R>,
-    keyring: &VerifiedKeyring,
-    actor: &ActorProof,
-) -> Result<(), Reject> {
+fn authorize_keyring_writer(step: &Step<'_>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
     let VerifiedKeyring { user, terms, .. } = keyring;
     let (room, access) = authorize_room(step.rows, keyring.room, user, true)?;
     let subject = &room.subject;
@@ -132,8 +128,8 @@ fn authorize_keyring_writer<R: Rows>(
 
 /// Reads a room and the user's rights in it. Fails if the room was removed, or if the user may not read it. With
 /// `admits_guests`, a guest who may only publish is accepted too.
-fn authorize_room<R: Rows>(
-    rows: &R,
+fn authorize_room(
+    rows: &dyn Rows,
     id: RoomId,
     user: &Handle,
     admits_guests: bool,
@@ -147,11 +143,7 @@ fn authorize_room<R: Rows>(
 
 /// Counts a new keyring against its user's quota. Each use has its own, so that delayed messages, which need many
 /// keyrings, cannot stop other writes.
-fn charge_new_keyring<R: Rows>(
-    step: &Step<'_, R>,
-    writer: &mut WriterRow,
-    keyring: &VerifiedKeyring,
-) -> Result<(), Reject> {
+fn charge_new_keyring(step: &Step<'_>, writer: &mut WriterRow, keyring: &VerifiedKeyring) -> Result<(), Reject> {
     let day = step.now() / DAY_MS;
     if writer.day != day {
         *writer = WriterRow { day, newest: std::mem::take(&mut writer.newest), ..WriterRow::default() };
@@ -172,7 +164,7 @@ fn charge_new_keyring<R: Rows>(
     })
 }
 
-pub(crate) fn add_wraps<R: Rows>(step: &mut Step<'_, R>, add: WrapsAdd) -> Result<CommandReply, Reject> {
+pub(crate) fn add_wraps(step: &mut Step<'_>, add: WrapsAdd) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
     let (user, giver) = keys::parse_device(add.giver.as_ref())?;
     let (row, _) = authorize_room(step.rows, room, &user, false)?;
@@ -209,7 +201,7 @@ fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
 /// Stores the wraps (copies of a keyring's secret, each encrypted for one device) that are addressed to members or open
 /// invitations, and ignores the others. Each sending device (`giver`) has its own row, so that nobody can overwrite a
 /// valid wrap with garbage.
-fn store_wraps<R: Rows>(step: &mut Step<'_, R>, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
+fn store_wraps(step: &mut Step<'_>, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
     for ParsedWrap { keyring, user, reader, ciphertext } in wraps {
         let is_member = rows::exists(step.rows, &Key::Member(room, user.as_str()));
         if is_member || invitees::placeholder_device(step, room, &user) == Some(reader) {

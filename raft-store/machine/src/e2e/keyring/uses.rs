@@ -42,9 +42,9 @@ fn keyring_and_session_ids(sealed: &SealedBody) -> Option<([u8; 32], [u8; 32])> 
 impl KeyringUseCache {
     /// Returns whether every current reader can get the key of an encrypted message from this shard. Also returns true
     /// if the message names no keyring, because its key is then sent to each device's mailbox.
-    pub(crate) fn has_keys_for<R: Rows>(
+    pub(crate) fn has_keys_for(
         &mut self,
-        rows: &R,
+        rows: &dyn Rows,
         group: &GroupRow,
         (id, room): (RoomId, &RoomRow),
         device: DeviceId,
@@ -105,7 +105,7 @@ impl KeyringUseCache {
     }
 
     /// Writes the rows of the keyrings and tickets that stored messages have used.
-    pub(crate) fn flush<R: Rows>(self, step: &mut Step<'_, R>) {
+    pub(crate) fn flush(self, step: &mut Step<'_>) {
         // Older nodes do not record the first message, and replicas must have the same bytes.
         let has_gaps = step.has_gaps_level();
         let recorded = |first_sequence: u64| if has_gaps { first_sequence } else { 0 };

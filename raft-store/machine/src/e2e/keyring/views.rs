@@ -11,9 +11,9 @@ use super::decode_keyring_terms;
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::level::KEYRINGS_LEVEL;
-use crate::rows::{self, Rows};
+use crate::rows;
 
-impl<R: Rows> Machine<R> {
+impl Machine {
     /// Returns whether the shard's feature level supports keyrings. Call it only on a shard.
     pub fn knows_keyrings(&self) -> bool {
         self.group_row().feature_level >= KEYRINGS_LEVEL
@@ -22,7 +22,7 @@ impl<R: Rows> Machine<R> {
     /// Returns a keyring together with the copies of its secret that are encrypted for the devices in `readers`. Call
     /// it only on a shard.
     pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
-        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        let row: KeyringRow = rows::get(self.rows(), &Key::Keyring(room, *id))?;
         let wraps_for = |reader: &DeviceId| {
             let (from, to) = key::range_of_wraps(room, id, *reader);
             self.rows.scan(&from, &to, usize::MAX)
@@ -46,7 +46,7 @@ impl<R: Rows> Machine<R> {
     /// Returns the devices that have been given a keyring, including the device that made it. Returns `None` unless the
     /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Call it only on a shard.
     pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
-        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        let row: KeyringRow = rows::get(self.rows(), &Key::Keyring(room, *id))?;
         let terms = decode_keyring_terms(&row);
         if !terms.is_for_state || (row.entries == 0 && row.end_sequence <= self.room(room)?.floor) {
             return None;
@@ -63,24 +63,24 @@ impl<R: Rows> Machine<R> {
     /// Returns the sequence after the last scheduled message that is encrypted under a keyring. Returns `None` while a
     /// key, lock or schedule still uses the keyring, or if the keyring does not exist. Call it only on a shard.
     pub fn state_keyring_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
-        let row: KeyringRow = rows::get(&self.rows, &Key::Keyring(room, *id))?;
+        let row: KeyringRow = rows::get(self.rows(), &Key::Keyring(room, *id))?;
         (row.entries == 0).then_some(row.end_sequence)
     }
 
     /// Returns the ticket of a session: its session key, encrypted under the keyring. Call it only on a shard.
     pub fn ticket(&self, room: RoomId, keyring: &[u8; 32], session: &[u8; 32]) -> Option<Bytes> {
-        Some(rows::get::<TicketRow>(&self.rows, &Key::Ticket(room, *keyring, *session))?.ticket)
+        Some(rows::get::<TicketRow>(self.rows(), &Key::Ticket(room, *keyring, *session))?.ticket)
     }
 
     /// Returns the id of the keyring that a device has stored most recently in a room. Call it only on a shard.
     pub fn newest_keyring(&self, room: RoomId, user: &Handle, device: DeviceId) -> Option<Bytes> {
-        let writer: WriterRow = rows::get(&self.rows, &Key::Writer(room, user.as_str()))?;
+        let writer: WriterRow = rows::get(self.rows(), &Key::Writer(room, user.as_str()))?;
         Some(writer.newest.into_iter().find(|newest| newest.device_id == device.0[..])?.keyring_id)
     }
 
     /// Returns whether the user's pending [revocation](Self::revocation) affects only rooms with keyrings. Call it on
     /// the user's shard.
     pub fn concerns_only_keyrings(&self, user: &Handle) -> bool {
-        rows::get::<RevocationRow>(&self.rows, &Key::Revocation(user.as_str())).is_some_and(|row| row.only_keyrings)
+        rows::get::<RevocationRow>(self.rows(), &Key::Revocation(user.as_str())).is_some_and(|row| row.only_keyrings)
     }
 }

@@ -4,8 +4,8 @@ mod say;
 
 use std::fmt::Write;
 
+use unibus_machine::Applied;
 use unibus_machine::key::{Key, range_of_answers, range_of_spans};
-use unibus_machine::{Applied, Rows};
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{
@@ -21,7 +21,7 @@ use unibus_proto::v1::{
     Settlement, Signed, Spare, UserRole, UserStatus,
 };
 
-use crate::common::{CLUSTER, Log, Person, cluster_init, message, producer_id, publish, room_id};
+use crate::common::{CLUSTER, Log, Person, cluster_init, copy_of, message, producer_id, publish, room_id};
 use say::Say;
 
 /// Runs a script. Returns it with the actual results in place of the expected ones.
@@ -183,7 +183,7 @@ impl Story {
             }
             "segment-bytes" => {
                 let max = words.at(0).parse().unwrap();
-                let machine = self.log.machine.clone();
+                let machine = copy_of(&self.log.machine);
                 self.log.machine = machine.with_segment_bytes(max);
                 return vec![];
             }

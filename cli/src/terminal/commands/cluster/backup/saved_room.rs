@@ -12,7 +12,7 @@ use prost::Message;
 use unibus_host::backup::{BackupDir, BackupError, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::{Key, ordinal, range_of_room};
-use unibus_machine::{Machine, MemoryRows, Rows};
+use unibus_machine::{Machine, MemoryRows};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
@@ -194,7 +194,7 @@ impl<'a> Snapshot<'a> {
     }
 
     /// Returns a machine that has the rows which `is_needed` accepts by their keys and values.
-    pub fn load_rows(&self, is_needed: impl Fn(&[u8], &Bytes) -> bool) -> Result<Machine<MemoryRows>> {
+    pub fn load_rows(&self, is_needed: impl Fn(&[u8], &Bytes) -> bool) -> Result<Machine> {
         let mut machine = Machine::new(self.owner.group, self.owner.cluster, MemoryRows::default());
         self.visit_rows_from(&[], |key, value| {
             if is_needed(&key[..], value) {

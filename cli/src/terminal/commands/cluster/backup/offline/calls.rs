@@ -9,7 +9,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use unibus_client::internal::{SavedAnswers, SavedCluster};
 use unibus_client::{Error, ErrorCode};
-use unibus_machine::{Machine, MemoryRows};
+use unibus_machine::Machine;
 use unibus_proto::delivery::DeliveryBatch;
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::RoomId;
@@ -139,7 +139,7 @@ impl BackupContents {
         RoomId::from_bytes(id).ok().and_then(|id| self.rooms.get(&id)).ok_or_else(missing_room_error)
     }
 
-    fn shard(&self, room: &LoadedRoom) -> &Machine<MemoryRows> {
+    fn shard(&self, room: &LoadedRoom) -> &Machine {
         &self.shards[&room.description.shard]
     }
 

@@ -8,7 +8,7 @@ use prost::Message as _;
 use unibus_host::backup::{BackupDir, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::ordinal;
-use unibus_machine::{Machine, MemoryRows, takes_guests};
+use unibus_machine::{Machine, takes_guests};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
 use unibus_proto::row::RoomRow;
@@ -56,8 +56,8 @@ pub struct BackupContents {
     /// The wraps for the reader that a running cluster has, by the id of their keyring. They include the keys that were
     /// shared after the backup.
     pub later_wraps: BTreeMap<[u8; 32], Vec<Bytes>>,
-    pub meta: Machine<MemoryRows>,
-    pub shards: BTreeMap<u32, Machine<MemoryRows>>,
+    pub meta: Machine,
+    pub shards: BTreeMap<u32, Machine>,
     pub rooms: BTreeMap<RoomId, LoadedRoom>,
 }
 
@@ -191,7 +191,7 @@ fn describe_room(
     id: RoomId,
     row: &RoomRow,
     role: Option<RoomRole>,
-    (shard, machine): (u32, &Machine<MemoryRows>),
+    (shard, machine): (u32, &Machine),
     record: &BackupRecord,
 ) -> Room {
     Room {
