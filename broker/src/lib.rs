@@ -2,11 +2,11 @@
 //! those below it in this list:
 //!
 //! - [`commands`]: the command line;
-//! - [`node`]: a node on the production environment;
 //! - [`api`]: all ports except the peer port: gRPC, the local socket, metrics;
-//! - [`cluster`]: QUIC between the nodes;
+//! - [`node`]: the production environment, and a node on it;
 //! - [`setup`]: writes a folder for each node from a list of hosts, and loads a node's configuration from its folder;
-//! - [`env`](mod@env): the production environment.
+//! - [`cluster`]: QUIC between the nodes;
+//! - [`env`](mod@env): the runtime, disk, clock and limits of a real host.
 //!
 //! [`service`], [`delivery`] and [`shard`] come from `unibus-broker-core`, which the simulator runs too.
 

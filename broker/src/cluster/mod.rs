@@ -1,5 +1,5 @@
-//! Cluster formation, membership, and the streams between the nodes.
+//! The members of the cluster, and the streams between the nodes.
 
 pub mod peer;
 
-pub use unibus_broker_core::cluster::{formation, healing, members, restore};
+pub use unibus_broker_core::cluster::{healing, members, restore};

@@ -12,8 +12,8 @@ use unibus_raft_store::identity::{Agreed, LOCK};
 use unibus_raft_store::{Identity, StoreConfig};
 
 use super::owner;
-use crate::cluster::formation;
-use crate::env::{ProductionEnv, listen};
+use crate::env::listen;
+use crate::node::{ProductionEnv, formation};
 use crate::setup::resolve::{self, Resolved};
 use crate::setup::{config, tls};
 

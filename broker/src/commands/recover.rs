@@ -16,9 +16,9 @@ use unibus_raft_store::identity::Agreed;
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
 use super::bundled::BundleContents;
+use crate::cluster::healing;
 use crate::cluster::members::{id_of, state};
-use crate::cluster::{formation, healing};
-use crate::env::ProductionEnv;
+use crate::node::{ProductionEnv, formation};
 use crate::setup::bundle;
 use crate::setup::resolve::Resolved;
 

@@ -16,8 +16,9 @@ use super::bundled::{BundleContents, parse_form_until_ms, read_stored_identity, 
 use super::run::{self, LaunchConfig};
 use super::{fill, restore};
 use crate::api::admin::{self, Probed};
-use crate::env::{ProductionEnv, supervisor};
+use crate::env::supervisor;
 use crate::node;
+use crate::node::ProductionEnv;
 use crate::setup::config::{self, NodeFile, Override};
 use crate::setup::resolve::{self, Resolved};
 use crate::setup::tls::ClientTls;
@@ -58,7 +59,7 @@ impl ConfigSources {
         let mut resolved = resolve::resolve(path, file).map_err(|problems| resolve::listed(path, &problems))?;
         restore::check_restored_data_moved(path, &resolved.data_dir)?;
         resolved.effective = config::effective(path, file, from_env, from_flags).map_err(|error| error.to_string())?;
-        let user_connections = config::user_connections(path, from_env).map_err(|error| error.to_string())?;
+        let user_connections = file.limits.user_connections().map_err(|error| error.to_string())?;
         let admin = file.admin.clone();
         let holds_feature_level = self.holds_feature_level;
         Ok(LaunchConfig { resolved, admin, user_connections, provisions: None, holds_feature_level })

@@ -1,4 +1,4 @@
-//! The production environment: tokio, QUIC, files on I/O threads, the system's clock and randomness.
+//! The parts of the production environment: tokio, files on I/O threads, the system's clock and randomness.
 #![allow(clippy::disallowed_methods)] // This is where production's time and threads come from.
 
 pub(crate) mod descriptors;
@@ -17,55 +17,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::time::clock_gettime;
-use unibus_raft_store::env::{Clock, Env, Rng};
-use unibus_raft_store::tree::SledTrees;
+use unibus_raft_store::env::{Clock, Rng};
 
 pub use disk::{FileDisk, FileLock, OpenedFile};
 pub use offline::{NoNet, NoStream, OfflineEnv};
 pub use runtime::{NodeRuntime, align_ticks};
-
-use crate::cluster::peer::quic::QuicNet;
-
-/// The production implementation of [`Env`]: a real node's runtime, network, disk, clock and randomness.
-#[derive(Clone)]
-pub struct ProductionEnv {
-    net: QuicNet,
-    disk: FileDisk,
-    clock: SystemClock,
-    rng: SystemRng,
-}
-
-impl ProductionEnv {
-    /// Creates an environment over a bound QUIC endpoint.
-    pub fn new(net: QuicNet) -> std::io::Result<Self> {
-        Ok(Self { net, disk: FileDisk::start()?, clock: SystemClock, rng: SystemRng::default() })
-    }
-}
-
-impl Env for ProductionEnv {
-    type Rt = NodeRuntime;
-    type Net = QuicNet;
-    type Disk = FileDisk;
-    type Trees = SledTrees;
-    type Clock = SystemClock;
-    type Rng = SystemRng;
-
-    fn net(&self) -> &QuicNet {
-        &self.net
-    }
-    fn disk(&self) -> &FileDisk {
-        &self.disk
-    }
-    fn trees(&self) -> SledTrees {
-        SledTrees
-    }
-    fn clock(&self) -> &SystemClock {
-        &self.clock
-    }
-    fn rng(&self) -> &SystemRng {
-        &self.rng
-    }
-}
 
 /// The system's clock.
 #[derive(Clone, Copy, Debug)]

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use unibus_broker_core::certificates::renewal::{CertificateSource, Certificates, InUse};
+use unibus_broker_core::certificates::tls::{self, ClientTls};
 use unibus_proto::id::ClusterId;
 
 use super::config::{AdminAccess, AdminSection};
-use super::tls::{self, ClientTls};
 use crate::cluster::peer::quic::QuicNet;
 
 /// Interval at which the node checks its certificate and credential files for changes.

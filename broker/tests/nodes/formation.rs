@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng, seq::SliceRandom};
-use unibus_broker::cluster::formation;
 use unibus_broker::cluster::peer::quic::{QuicNet, QuicSettings};
-use unibus_broker::env::ProductionEnv;
-use unibus_broker::node::{self, NodeError};
+use unibus_broker::node::ProductionEnv;
+use unibus_broker::node::{self, NodeError, formation};
 use unibus_proto::id::NodeId;
 
 use crate::nodes::real::{

@@ -200,7 +200,7 @@ fn unknown_keys_are_errors_that_name_the_nearest() {
         ("[cluster]", "[clutser]", "clutser", "cluster"),
     ] {
         assert!(text.contains(from), "{from} is not in\n{text}");
-        let error = config::parse::<NodeFile>(&text.replacen(from, to, 1), &path, NODE_KEYS, &[]);
+        let error = config::parse::<NodeFile>(&text.replacen(from, to, 1), &path, &NODE_KEYS, &[]);
         match error.expect_err(to) {
             ConfigError::UnknownKey { key: found, suggestion, .. } => {
                 assert_eq!(found, key);
@@ -218,7 +218,7 @@ fn sizes_and_durations_may_have_units_in_the_file_and_in_overrides() {
     let text = fs::read_to_string(&path).expect("there")
         + "\n[store]\ndisk_low_bytes = \"1.5 GiB\"\nwal_file_bytes = 1048576\nsnapshot_bytes_per_second = \"20MB/s\"\n";
     let with = |key: &str, value: &str| {
-        config::parse::<NodeFile>(&text, &path, NODE_KEYS, &[(key.to_owned(), value.to_owned())])
+        config::parse::<NodeFile>(&text, &path, &NODE_KEYS, &[(key.to_owned(), value.to_owned())])
     };
 
     let file = with("timing.heartbeat_ms", "0.5s").expect("valid");
@@ -264,9 +264,8 @@ fn the_connections_per_user_can_be_raised_up_to_those_of_the_node() {
     let path = planned.out.join("n1/node.toml");
     let set = |value: &str| [("limits.user_connections".to_string(), value.to_string())];
 
-    assert_eq!(config::user_connections(&path, &[]).expect("the default"), 64);
-    assert_eq!(config::user_connections(&path, &set("600")).expect("allowed"), 600);
-    config::load(&path, &set("600")).expect("a known key");
+    assert_eq!(config::load(&path, &[]).expect("loaded").limits.user_connections().expect("the default"), 64);
+    assert_eq!(config::load(&path, &set("600")).expect("a known key").limits.user_connections().expect("allowed"), 600);
     for wrong in ["0", "2001", "many"] {
         let error = config::load(&path, &set(wrong)).expect_err("refused").to_string();
         assert!(error.contains("expected 1 to 2000"), "{error}");

@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use prost::Message;
 use unibus_broker::setup::certs::{peer_name, peer_uri};
-use unibus_broker::setup::config::{CLUSTER_KEYS, NODE_KEYS, NodeFile, parse};
-use unibus_broker::setup::plan::ClusterFile;
+use unibus_broker::setup::config::{NODE_KEYS, NodeFile, parse};
+use unibus_broker::setup::plan::{CLUSTER_KEYS, ClusterFile};
 use unibus_host::files::{CredentialBundle, Root};
 use unibus_machine::{AccessTarget, Standing, decide};
 use unibus_proto::id::Handle;
@@ -75,15 +75,15 @@ pub fn policy(bytes: &[u8]) {
 /// The files `node.toml` and `cluster.toml`.
 pub fn config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Ok(file) = parse::<NodeFile>(text, Path::new("node.toml"), NODE_KEYS, &[]) {
+    if let Ok(file) = parse::<NodeFile>(text, Path::new("node.toml"), &NODE_KEYS, &[]) {
         drop((file.plan().map(|plan| plan.hash()), file.timing(), file.store.config()));
         for key in ["peer", "client", "admin"] {
             drop(file.listen_address(key));
         }
-        let again = parse::<NodeFile>(&file.to_toml(), Path::new("node.toml"), NODE_KEYS, &[]);
+        let again = parse::<NodeFile>(&file.to_toml(), Path::new("node.toml"), &NODE_KEYS, &[]);
         assert_eq!(again.expect("a file written here is valid").to_toml(), file.to_toml());
     }
-    if let Ok(file) = parse::<ClusterFile>(text, Path::new("cluster.toml"), CLUSTER_KEYS, &[]) {
+    if let Ok(file) = parse::<ClusterFile>(text, Path::new("cluster.toml"), &CLUSTER_KEYS, &[]) {
         drop((file.check(), file.warnings()));
     }
 }

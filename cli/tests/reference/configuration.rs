@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::{fs, iter};
 
-use unibus_broker::setup::config::{self, CLUSTER_KEYS, ENV_PREFIX, NODE_KEYS};
-use unibus_broker::setup::plan::Host;
+use unibus_broker::setup::config::{self, ENV_PREFIX, NODE_KEYS};
+use unibus_broker::setup::plan::{CLUSTER_KEYS, Host};
 use unibus_proto::limits::SHARDS_DEFAULT;
 
 use crate::{assert_current, edit_rows, read};
@@ -55,7 +55,7 @@ fn has_variable(key: &str) -> bool {
 fn every_key_is_in_the_reference_with_its_default() {
     let path = "docs/reference/configuration.md";
     let defaults = defaults();
-    let mut missing: BTreeSet<&str> = NODE_KEYS.iter().chain(CLUSTER_KEYS).copied().collect();
+    let mut missing: BTreeSet<&str> = NODE_KEYS.iter().chain(&*CLUSTER_KEYS).copied().collect();
     let page = edit_rows(&read(path), |cells| {
         if !cells[0].starts_with('`') {
             return;

@@ -9,8 +9,8 @@ use unibus_raft_store::env::{Duplex, Env, Net, NetError, spawn};
 use unibus_raft_store::stream::accept_stream;
 use unibus_raft_store::{Identity, Store};
 
-use crate::cluster::formation::Formation;
-use crate::cluster::healing;
+use super::admission;
+use super::formation::Formation;
 use crate::cluster::members::{Members, Standing};
 use crate::service::Service;
 
@@ -60,7 +60,7 @@ impl<E: Env> Acceptor<E> {
             Purpose::Formation(_) => self.formation.serve(peer, accepted.duplex).await,
             Purpose::Inquiry(_) => {
                 let asker = (peer, accepted.directory);
-                healing::serve(&self.members, self.service.shards(), self.formation.stage(), asker, accepted.duplex)
+                admission::serve(&self.members, self.service.shards(), self.formation.stage(), asker, accepted.duplex)
                     .await;
             }
             Purpose::Node(_) => self.service.serve_link(peer, accepted.duplex).await,

@@ -1,7 +1,9 @@
 //! Assembles a node from its store, service and background tasks, on any implementation of `Env`.
 
 pub mod accept;
+mod admission;
 pub mod disk_trend;
+pub mod formation;
 pub mod replica_health;
 pub mod vitals;
 
@@ -18,12 +20,13 @@ use unibus_raft_store::error::StoreError;
 use unibus_raft_store::identity::{Agreed, DirectoryLock, IdentityError};
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
-use crate::cluster::formation::{Formation, FormationError};
 use crate::cluster::healing::{BlankNode, PeerSearch, Provisions};
-use crate::cluster::members::{Members, reconcile, watch};
+use crate::cluster::members::{Members, watch};
 use crate::cluster::plan::Plan;
 use crate::service::{Service, ServiceParts, Vitals};
+use crate::shard::reconcile;
 use accept::Acceptor;
+use formation::{Formation, FormationError};
 use vitals::NodeVitals;
 
 /// Timeout for handing over this node's leaderships at shutdown. A hand-over takes at most as long as one election;
@@ -293,10 +296,11 @@ impl<E: Env> Node<E> {
     /// would reveal nothing more.
     fn spawn_membership_tasks(&self, env: E, members: Arc<Members<E>>) {
         let NodeInner { store, service, .. } = &*self.inner;
-        spawn::<E>(reconcile::run(members.clone(), service.clone()));
+        spawn::<E>(reconcile::run(members.clone(), service.shards().clone()));
         let (store, service) = (store.clone(), service.clone());
         spawn::<E>(async move {
-            let why = watch::run(env, members, service.clone()).await;
+            let shards = service.shards();
+            let why = watch::run(env, members, shards.peers(), || shards.hand_over_led_groups()).await;
             tracing::error!(why, "this node no longer takes part in the cluster and serves no requests");
             service.stop();
             store.shutdown().await;

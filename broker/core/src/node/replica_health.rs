@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use unibus_proto::id::GroupId;
 use unibus_raft_store::env::Instant;
 
 /// Time without a leader after which this node is taken out of service. A dead leader is noticed after up to 1.5 s, the
@@ -165,17 +164,6 @@ impl<I: Instant> ReplicaHealth<I> {
             missing,
             still,
         })
-    }
-}
-
-/// Formats a list of groups for a message, such as "groups s1, s2" or "all 9 groups". `all` is the total number of
-/// groups.
-pub fn name_groups(groups: &[GroupId], all: usize) -> String {
-    let names: Vec<String> = groups.iter().map(GroupId::to_string).collect();
-    match names.len() {
-        1 => format!("group {}", names.concat()),
-        count if count == all => format!("all {all} groups"),
-        _ => format!("groups {}", names.join(", ")),
     }
 }
 

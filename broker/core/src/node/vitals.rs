@@ -20,11 +20,11 @@ use unibus_raft_store::error::Barred;
 use unibus_raft_store::{Group, Store};
 
 use super::disk_trend::DiskTrend;
-use super::replica_health::{Doubt, Fault, LAG_MAX, ReplicaHealth, Seen, name_groups};
-use crate::cluster::formation::Formation;
+use super::formation::Formation;
+use super::replica_health::{Doubt, Fault, LAG_MAX, ReplicaHealth, Seen};
 use crate::cluster::members::Members;
 use crate::service::{Failure, Service, Vitals};
-use crate::shard::Shards;
+use crate::shard::{Shards, name_groups};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the disk usage is measured. It is long because a node may have thousands of files.

@@ -1,4 +1,4 @@
-//! The groups of this node: proposals, publish batches, read barriers, log time, ticks and leaderships.
+//! The groups of this node: proposals, publish batches, read barriers, log time, ticks, leaderships and members.
 
 pub mod barrier;
 pub mod batcher;
@@ -14,6 +14,7 @@ mod level;
 mod outage;
 pub mod placement;
 pub mod propose;
+pub(crate) mod reconcile;
 mod refusals;
 mod space;
 mod staleness;
@@ -199,5 +200,16 @@ impl<E: Env> Shards<E> {
         self.inner.slots.get(group.0 as usize).ok_or_else(|| {
             Failure::invalid(format!("group {}: no such group; this cluster has groups 0 to {}", group.0, count - 1))
         })
+    }
+}
+
+/// Formats a list of groups for a message, such as "groups s1, s2" or "all 9 groups". `all` is the total number of
+/// groups.
+pub(crate) fn name_groups(groups: &[GroupId], all: usize) -> String {
+    let names: Vec<String> = groups.iter().map(GroupId::to_string).collect();
+    match names.len() {
+        1 => format!("group {}", names.concat()),
+        count if count == all => format!("all {all} groups"),
+        _ => format!("groups {}", names.join(", ")),
     }
 }

@@ -22,6 +22,20 @@ const FIRST_ANSWERS_TIMEOUT: Duration = Duration::from_secs(1);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<E: Env> Shards<E> {
+    /// Makes one attempt to hand over each group that this node leads, because the node is drained.
+    pub(crate) async fn hand_over_led_groups(&self) {
+        let led = self.ids().filter(|&group| self.group(group).is_ok_and(|it| it.leader() == Some(self.node())));
+        let transfers = led.filter_map(|group| Some(self.hand_over_led_group(group, self.best_successor(group)?)));
+        futures::future::join_all(transfers).await;
+    }
+
+    async fn hand_over_led_group(&self, group: GroupId, to: NodeId) {
+        match self.transfer(group, to).await {
+            Ok(()) => tracing::info!(%group, %to, "leadership handed over: this node is drained"),
+            Err(failure) => tracing::debug!(%group, %to, %failure, "leadership not handed over yet"),
+        }
+    }
+
     /// Moves the leadership of `group` to `to` and waits until it has moved.
     pub async fn transfer(&self, group: GroupId, to: NodeId) -> Result<(), Failure> {
         let slot = self.slot(group)?;

@@ -20,6 +20,8 @@ use parking_lot::RwLock;
 use quinn::{Connection, ConnectionError, Endpoint, Runtime, VarInt};
 use rustls_pki_types::CertificateDer;
 use tokio::sync::{Mutex, mpsc};
+use unibus_broker_core::certificates::certs;
+use unibus_broker_core::certificates::tls::Material;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::distance::{ALLOWANCE_MAX, allowance};
 use unibus_raft_store::env::{Duplex, Lane, Net, NetError, PathStats};
@@ -37,8 +39,6 @@ use super::transport::{
     open_peer_socket,
 };
 use crate::env::limits::Limit;
-use crate::setup::certs;
-use crate::setup::tls::Material;
 
 /// Once this many handshakes are in progress, a new peer must first prove its address with a QUIC Retry.
 const UNVALIDATED_HANDSHAKES_MAX: usize = 32;
@@ -477,7 +477,7 @@ mod tests {
     use rustls_pki_types::pem::PemObject;
 
     use super::*;
-    use crate::setup::certs::{Authority, Validity};
+    use unibus_broker_core::certificates::certs::{Authority, Validity};
 
     #[tokio::test]
     async fn addresses_that_lead_nowhere_do_not_hide_the_one_that_answers() {

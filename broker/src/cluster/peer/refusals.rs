@@ -7,9 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use unibus_broker_core::api::connection::source;
 use unibus_raft_store::obstacle::Cause;
-
-use crate::api::connection::source;
 
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum number of warnings per [`WARNING_PERIOD`], which amounts to about 10 MB of log a day.

@@ -17,9 +17,9 @@ use parking_lot::Mutex;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::sync::Notify;
+use unibus_broker_core::api::connection::source;
 use unibus_proto::id::NodeId;
 
-use crate::api::connection::source;
 use crate::env::limits::Limit;
 
 /// Interval at which the rate limits on datagrams from addresses other than the peers' start afresh.

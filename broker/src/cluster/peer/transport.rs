@@ -11,12 +11,12 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{IdleTimeout, MtuDiscoveryConfig};
 use quinn_proto::HashedConnectionIdGenerator;
 use sha2::{Digest, Sha256};
+use unibus_broker_core::certificates::tls::{self, Material, TlsError};
 use unibus_proto::id::{ClusterId, NodeId};
 
 use super::congestion::TolerantCubicFactory;
 use super::incoming::GUEST_STREAMS_MAX;
 use crate::env::listen;
-use crate::setup::tls::{self, Material, TlsError};
 
 /// Maximum unread bytes on the connection of a node that is not a member.
 const GUEST_RECEIVE_WINDOW: u32 = 16 << 20;

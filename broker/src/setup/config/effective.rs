@@ -4,11 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use unibus_proto::limits::CONNECTIONS_PER_USER_MAX;
 use unibus_proto::v1::ConfigValue;
 use unibus_raft_store::RaftTiming;
 
-use super::keys::{NODE_KEYS, Override, parse_toml_table};
-use super::{ConfigError, NodeFile, read_text, user_connections};
+use super::error::ConfigError;
+use super::file::{NODE_KEYS, NodeFile, read_text};
+use super::keys::{Override, parse_toml_table};
 
 /// Returns every configuration key with its value and its origin: flag, env, file or default. `file` must have been
 /// read from `path` with these overrides.
@@ -20,8 +22,7 @@ pub fn effective(
 ) -> Result<Vec<ConfigValue>, ConfigError> {
     let wrong = |cause: String| ConfigError::Parse { path: path.into(), cause };
     let written = flatten_table(&parse_toml_table(&read_text(path)?, path)?);
-    let mut used = flatten_table(&toml::Table::try_from(file).map_err(|error| wrong(error.to_string()))?);
-    used.insert("limits.user_connections".into(), user_connections(path, from_env)?.to_string());
+    let used = flatten_table(&toml::Table::try_from(file).map_err(|error| wrong(error.to_string()))?);
     let overridden = |overrides: &[Override], key: &str| overrides.iter().any(|(set, _)| set == key);
     let origin = |key: &str| match key {
         _ if overridden(from_flags, key) => "flag",
@@ -61,6 +62,7 @@ fn default_value_of(key: &str, file: &NodeFile) -> String {
         "log_format" => "text".into(),
         "join" => file.join.to_string(),
         "limits.user_messages_per_second" | "limits.user_bytes_per_second" => "unlimited".into(),
+        "limits.user_connections" => CONNECTIONS_PER_USER_MAX.to_string(),
         "admin.token_file" | "admin.client_ca" | "metrics.rooms" => "none".into(),
         "quic.initial_mtu" => QUINN_INITIAL_MTU.to_string(),
         "store.wal_file_bytes" => store().wal.file_bytes.to_string(),

@@ -2,32 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::LazyLock;
 
 use toml::{Table, Value};
 
-use super::{ConfigError, NODE_KEYS, NodeFile, parse, parse_user_connections};
+use super::error::ConfigError;
+use super::file::{NODE_KEYS, NodeFile};
+use super::keys::parse;
+use super::overrides::is_tuning;
 use crate::env::telemetry;
 
 /// The keys that can be shared. The others name addresses or files of one host, or can never change.
-pub(crate) const SHARED_KEYS: &[&str] = &[
-    "log",
-    "log_format",
-    "timing.heartbeat_ms",
-    "timing.election_min_ms",
-    "timing.election_max_ms",
-    "quic.initial_mtu",
-    "limits.user_messages_per_second",
-    "limits.user_bytes_per_second",
-    "limits.user_connections",
-    "metrics.rooms",
-    "store.wal_file_bytes",
-    "store.checkpoint_log_bytes",
-    "store.snapshot_log_bytes",
-    "store.snapshot_bytes_per_second",
-    "store.compaction_bytes_per_second",
-    "store.disk_low_bytes",
-    "store.disk_reserve_bytes",
-];
+pub(crate) static SHARED_KEYS: LazyLock<Vec<&str>> =
+    LazyLock::new(|| NODE_KEYS.iter().copied().filter(|key| is_tuning(key) || key.starts_with("metrics.")).collect());
 
 /// A `node.toml` with only the required keys, in which shared settings are checked.
 const EXAMPLE_NODE: &str = r#"
@@ -60,9 +47,8 @@ impl SharedSettings {
     pub fn check(&self) -> Result<(), (String, String)> {
         let parse_with = |settings: &Self| {
             let text = settings.apply(EXAMPLE_NODE, &Self::default());
-            let path = Path::new("");
-            parse_user_connections(&parse(&text, path, NODE_KEYS, &[])?)?;
-            parse::<NodeFile>(&text, path, NODE_KEYS, &[])
+            let file: NodeFile = parse(&text, Path::new(""), &NODE_KEYS, &[])?;
+            file.limits.user_connections().map(|_| file)
         };
         // An error about a type does not name its key, so each value is first parsed alone.
         for (key, value) in &self.0 {

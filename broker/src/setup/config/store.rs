@@ -6,7 +6,7 @@ use unibus_raft_store::StoreConfig;
 use unibus_raft_store::space::SpaceMarks;
 use unibus_raft_store::wal::WalConfig;
 
-use super::ConfigError;
+use super::error::ConfigError;
 
 /// Minimum of the sizes and rates in `[store]`, in bytes. A smaller value is probably a mistake in the unit.
 const SETTING_BYTES_MIN: u64 = 64 << 10;
@@ -37,6 +37,12 @@ pub struct StoreSection {
     /// other.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub segment_bytes: Option<u64>,
+    /// Maximum total rate at which the node sends snapshots to other nodes, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_bytes_per_second: Option<u64>,
+    /// Maximum total rate at which the node reads segment files to compact them, in bytes per second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compaction_bytes_per_second: Option<u64>,
     /// Free disk space below which the node accepts no new messages as a leader, and transfers its leaderships. The
     /// default is at least four times `disk_reserve_bytes`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,12 +52,6 @@ pub struct StoreSection {
     /// log files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_reserve_bytes: Option<u64>,
-    /// Maximum total rate at which the node sends snapshots to other nodes, in bytes per second.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub snapshot_bytes_per_second: Option<u64>,
-    /// Maximum total rate at which the node reads segment files to compact them, in bytes per second.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub compaction_bytes_per_second: Option<u64>,
 }
 
 impl StoreSection {

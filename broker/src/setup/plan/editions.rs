@@ -4,12 +4,12 @@
 use std::io;
 use std::path::Path;
 
+use unibus_broker_core::certificates::bundle::Bundle;
 use unibus_proto::signed::sha256;
 
-use super::PlanError;
+use super::error::PlanError;
 use super::folder::replace_file;
 use super::ledger::Ledger;
-use crate::setup::bundle::Bundle;
 
 /// Path of the file in a bundle that holds its edition: the SHA-256 of the bundle's other files. Bundles of version 0.3
 /// lack this file.

@@ -6,37 +6,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use unibus_broker_core::certificates::bundle::LEDGER;
+use unibus_broker_core::cluster::plan::Plan;
 use unibus_host::input::address;
 use unibus_raft_store::env::Rng;
 
-use super::folder::{NewNode, StartMode};
-use super::ledger::Ledger;
+use super::error::PlanError;
+use super::folder::{NewNode, StartMode, Tuning};
+use super::hosts::{ClusterFile, Host, generate_node_and_key};
+use super::ledger::{Ledger, folders};
 use super::staging::Staging;
-use super::{ClusterFile, Host, Plan, PlanError, Tuning, generate_node_and_key, renew, settings};
-use crate::setup::bundle::LEDGER;
+use super::{renew, settings};
 
 /// Returns true if `out` has a plan that can be extended.
 pub fn is_plan(out: &Path) -> bool {
     out.join(LEDGER).exists()
-}
-
-/// A node's folder in a plan, and the host to which the folder belongs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Folder {
-    /// The node's name.
-    pub name: String,
-    /// DNS name or IP address of the node's host.
-    pub host: String,
-    /// Path of the folder.
-    pub path: PathBuf,
-}
-
-/// Returns the node folders that exist in the plan in `out`.
-pub fn folders(out: &Path) -> Result<Vec<Folder>, PlanError> {
-    let ledger = Ledger::load(out)?;
-    let folder =
-        |(name, _, host): (&str, u64, &str)| Folder { name: name.into(), host: host.into(), path: out.join(name) };
-    Ok(ledger.hosts().map(folder).filter(|folder| folder.path.join("node.toml").exists()).collect())
 }
 
 /// Returns the path of a file in the plan in `out` with the certificate authorities that clients must trust.

@@ -9,13 +9,15 @@ use std::time::SystemTime;
 
 use ed25519_dalek::SigningKey;
 use rcgen::PublicKeyData;
+use unibus_broker_core::certificates::certs::{self, Authority, Validity};
+use unibus_broker_core::cluster::plan::{Plan, PlanNode};
 use unibus_host::files::{PRIVATE_MODE, rewrite};
 use unibus_host::input::address;
 use unibus_proto::id::{ClusterId, NodeId};
 use zeroize::Zeroizing;
 
-use super::{Host, Plan, PlanError, PlanNode, Tuning};
-use crate::setup::certs::{self, Authority, Validity};
+use super::error::PlanError;
+use super::hosts::Host;
 use crate::setup::config::{self, ClusterSection, Listen, NodeFile, NodeSection, SharedSettings, TlsFiles};
 /// The directory in which systemd creates the state directories of services.
 pub(crate) const SYSTEMD_STATE_DIR: &str = "/var/lib";
@@ -219,4 +221,13 @@ pub(crate) fn write_file(path: &Path, bytes: &[u8]) -> Result<(), PlanError> {
         file.sync_all()
     };
     write().map_err(|cause| PlanError::Write { path: path.into(), cause })
+}
+
+/// Non-default settings that are written into the `node.toml` of each new node. `dev` and `restore` use them.
+#[derive(Clone, Debug, Default)]
+pub struct Tuning {
+    /// Size in bytes of the largest datagram that the path between the nodes is known to carry.
+    pub initial_mtu: Option<u16>,
+    /// Size in bytes at which a shard closes a segment file, which holds messages, and starts the next one.
+    pub segment_bytes: Option<u64>,
 }

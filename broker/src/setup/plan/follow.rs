@@ -5,7 +5,7 @@ use std::path::Path;
 use serde::Deserialize;
 use unibus_proto::id::NodeId;
 
-use super::PlanError;
+use super::error::PlanError;
 use super::ledger::Ledger;
 use super::staging::Staging;
 

@@ -3,14 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use unibus_broker_core::certificates::bundle::{Bundle, LEDGER};
+use unibus_broker_core::cluster::plan::{Plan, PlanNode};
 use unibus_host::files::PublicCard;
 use unibus_host::input::address;
 use unibus_proto::id::{ClusterId, NodeId};
 
+use super::error::{PlanError, invalid_value_error};
 use super::folder::replace_file;
+use super::hosts::{ClusterFile, Host};
 use super::spares::Spare;
-use super::{ClusterFile, Host, Plan, PlanError, PlanNode, invalid_value_error};
-use crate::setup::bundle::{Bundle, LEDGER};
 use crate::setup::config::{self, NodeSection};
 
 const LEDGER_NAME: &str = "nodes.toml";
@@ -269,4 +271,23 @@ impl Ledger {
         nodes.sort_by_key(|node| node.id);
         Ok(Plan { cluster: self.cluster_id(out)?, shards: self.shards, nodes })
     }
+}
+
+/// A node's folder in a plan, and the host to which the folder belongs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Folder {
+    /// The node's name.
+    pub name: String,
+    /// DNS name or IP address of the node's host.
+    pub host: String,
+    /// Path of the folder.
+    pub path: PathBuf,
+}
+
+/// Returns the node folders that exist in the plan in `out`.
+pub fn folders(out: &Path) -> Result<Vec<Folder>, PlanError> {
+    let ledger = Ledger::load(out)?;
+    let folder =
+        |(name, _, host): (&str, u64, &str)| Folder { name: name.into(), host: host.into(), path: out.join(name) };
+    Ok(ledger.hosts().map(folder).filter(|folder| folder.path.join("node.toml").exists()).collect())
 }

@@ -1,13 +1,18 @@
 //! Reads `cluster.toml`, and reports each mistake with its line.
 
 use std::path::Path;
+use std::sync::LazyLock;
 
 use serde::Deserialize;
 use toml::de::{DeTable, DeValue};
 use unibus_host::input::address;
 
-use super::{ClusterFile, Host, PlanError, default_shards};
-use crate::setup::config::{self, CLUSTER_KEYS, ConfigError, SHARED_KEYS, SharedSettings};
+use super::error::PlanError;
+use super::hosts::{ClusterFile, Host, default_shards};
+use crate::setup::config::{self, ConfigError, SHARED_KEYS, SharedSettings};
+
+/// The keys of `cluster.toml`, apart from the settings for all nodes; `[]` marks a list of tables.
+pub static CLUSTER_KEYS: LazyLock<Vec<&str>> = LazyLock::new(config::keys_of::<TypedKeys>);
 
 /// The whole content of a `cluster.toml`.
 #[derive(Clone)]
@@ -42,7 +47,7 @@ impl HostList {
             cause: place.unwrap_or_default() + &why,
         };
 
-        let table = match config::parse(&written, path, &[CLUSTER_KEYS, SHARED_KEYS].concat(), &[]) {
+        let table = match config::parse(&written, path, &[&CLUSTER_KEYS[..], &SHARED_KEYS[..]].concat(), &[]) {
             Err(ConfigError::UnknownKey { place, key, suggestion }) => {
                 let line = find_line(&written, &key, None).map(|line| format!(": line {line}"));
                 return Err(ConfigError::UnknownKey { place: place + &line.unwrap_or_default(), key, suggestion });

@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use unibus_broker_core::certificates::bundle::{Bundle, LEDGER};
+use unibus_broker_core::certificates::tls;
 use unibus_host::files::PublicCard;
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 
+use super::error::{PlanError, invalid_value_error};
 use super::folder::create_dir;
-use super::ledger::{FirstAdmin, Ledger};
+use super::ledger::{FirstAdmin, Folder, Ledger, folders};
 use super::spares::Spare;
 use super::staging::Staging;
-use super::{Folder, PlanError, editions, folders, invalid_value_error, renew};
-use crate::setup::bundle::{Bundle, LEDGER};
+use super::{editions, renew};
 use crate::setup::config::{self, NodeFile};
 use crate::setup::renewal::CertificateSource;
-use crate::setup::tls;
 
 /// Default number of spare identities per node. A node uses one up each time it loses its disk. With three, one is left
 /// even if the node loses its disk again while it copies the data back.

@@ -11,14 +11,17 @@ use std::time::SystemTime;
 
 use clap::ValueEnum;
 use rcgen::KeyPair;
+use unibus_broker_core::certificates::certs::Authority;
+use unibus_broker_core::certificates::tls;
 use unibus_proto::id::{ClusterId, NodeId};
 
+use super::error::{PlanError, invalid_value_error};
 use super::folder::{certify_host, create_dir, generate_host_keys_and_certificates, replace_file, write_file};
+use super::hosts::Host;
 use super::ledger::Ledger;
+use super::staging;
 use super::staging::Staging;
-use super::{Host, PlanError, invalid_value_error, staging};
-use crate::setup::certs::Authority;
-use crate::setup::{config, tls};
+use crate::setup::config;
 
 /// The names of a cluster's two certificate authorities: one for the peer ports, and one for the client ports.
 const AUTHORITY_NAMES: [&str; 2] = ["peer", "client"];

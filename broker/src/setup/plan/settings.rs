@@ -4,9 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use super::error::PlanError;
 use super::folder::{listen_addresses, replace_file};
+use super::hosts::Host;
+use super::ledger::folders;
 use super::staging::Staging;
-use super::{Host, PlanError, folders};
 use crate::setup::config::{self, Listen, SharedSettings};
 
 const SETTINGS_FILE: &str = "ca/settings.toml";
@@ -77,7 +79,7 @@ fn read_text(path: &Path) -> Result<String, PlanError> {
 }
 
 fn read_table(path: &Path) -> Result<toml::Table, PlanError> {
-    config::parse(&read_text(path)?, path, config::NODE_KEYS, &[]).map_err(|error| unreadable(path, error))
+    config::parse(&read_text(path)?, path, &config::NODE_KEYS, &[]).map_err(|error| unreadable(path, error))
 }
 
 fn unreadable(path: &Path, error: config::ConfigError) -> PlanError {

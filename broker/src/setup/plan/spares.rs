@@ -5,12 +5,13 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use unibus_broker_core::certificates::certs::{Authority, Validity};
 use unibus_proto::id::{ClusterId, NodeId};
 use unibus_raft_store::env::Rng;
 
+use super::error::PlanError;
 use super::folder::{encode_sign_key, write_file};
-use super::{PlanError, new_sign_key};
-use crate::setup::certs::{Authority, Validity};
+use super::hosts::new_sign_key;
 use crate::setup::config::TlsFiles;
 
 /// A plan's record of a spare identity: a node id and public key under which a node rejoins after losing its disk. It

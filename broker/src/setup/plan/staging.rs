@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 use unibus_host::files::inherit_access;
 
-use super::PlanError;
+use super::error::PlanError;
 use super::folder::create_dir;
 
 const STAGING_DIR_SUFFIX: &str = ".unibus-staging";

@@ -1,28 +1,31 @@
 //! Nodes that run from a bundle: a node that has lost its disk rejoins its cluster under a spare identity.
 //!
 //! - `search` finds the other nodes, under whichever ids they have by now;
-//! - `blank` decides which id a blank directory gets, before anything is written to it;
-//! - `admission` answers the inquiries, and on the leader of meta offers and admits spares.
+//! - `blank` decides which id a blank directory gets, before anything is written to it.
 //!
-//! The reconciler then replaces the node like any other. `docs/internals/network.md` has the safety argument.
+//! The other nodes answer in `node/admission.rs`, where the leader of meta offers and admits spares. The reconciler then
+//! replaces the node like any other. `docs/internals/network.md` has the safety argument.
 
-mod admission;
 mod blank;
 mod search;
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::{NodeSpares, Spare};
 
-pub use admission::SILENCE_MIN;
-pub(crate) use admission::serve;
 pub(crate) use blank::BlankNode;
 pub use search::is_blank;
-pub(crate) use search::{INQUIRY_INTERVAL, PeerSearch};
+pub(crate) use search::{INQUIRY_INTERVAL, NO_MAJORITY_REMEDY, PeerSearch};
 
 use crate::cluster::plan::{Plan, PlanNode};
+
+/// Minimum time for which a node must have been unreachable before a node with a blank disk may replace it. The time
+/// outlasts an election or a restart, so that a second process with the same name does not displace a node that still
+/// has its data.
+pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 /// The settings that a node bundle adds to the cluster's plan: the spare node ids for replacing lost disks, the first
 /// admin, and the deadline for forming a cluster. They contain no secrets.

@@ -35,7 +35,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(1);
 const PEER_SEARCH_INTERVAL_WHILE_ISOLATED: Duration = Duration::from_secs(3);
 
 /// The advice that error messages give for a cluster without a majority.
-pub(super) const NO_MAJORITY_REMEDY: &str = "Start the nodes that are down, or put their disks back. If most disks are \
+pub(crate) const NO_MAJORITY_REMEDY: &str = "Start the nodes that are down, or put their disks back. If most disks are \
     lost for good, run `unibus-node recover` on a node that still has its data, or restore a backup with `unibus-node \
     restore`";
 

@@ -1,19 +1,18 @@
 //! Membership of the cluster: the registry of nodes as this node knows it, the nodes that may open streams, and the
-//! single reconciler that makes every group's membership match the registry.
+//! steps that make every group's membership match the registry.
 //!
 //! The registry is stored in meta. A node that was away may have an old one, which does not contain the node that now
 //! leads meta. Nodes therefore exchange the newest registry that they know, and the newest one applies
 //! ([`Members::registry`]).
 //!
-//! - [`decide`] computes the next step of a group, without I/O;
-//! - [`reconcile`] carries the steps out, on the leader of meta;
+//! - [`decide`] computes the next step of a group, without I/O. The leader of meta carries it out in
+//!   `shard/reconcile.rs`;
 //! - [`join`] handles the requests of nodes that are not members yet;
 //! - [`watch`] reacts to a new registry: connects to new nodes, cuts off removed ones, and stops leading while
 //!   drained.
 
 pub mod decide;
 pub mod join;
-pub mod reconcile;
 pub mod watch;
 
 use std::collections::BTreeMap;
@@ -185,7 +184,7 @@ impl<E: Env> Members<E> {
         !self.bundled_addresses.is_empty()
     }
 
-    fn set_pending_changes(&self, pending_changes: Vec<String>) {
+    pub(crate) fn set_pending_changes(&self, pending_changes: Vec<String>) {
         *self.pending_changes.write() = pending_changes;
     }
 }

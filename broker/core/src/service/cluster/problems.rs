@@ -9,7 +9,7 @@ use unibus_proto::v1::{NodeStatus, ReplicaStatus};
 use unibus_raft_store::obstacle::Refusal;
 
 use crate::cluster::peer::{BROKEN_LINK_SILENCE, describe_broken_link, describe_older_copies};
-use crate::node::replica_health::name_groups;
+use crate::shard::name_groups;
 
 /// A replica is reported as a problem once it lags by more than this many entries. A busy group writes as many in a
 /// second.

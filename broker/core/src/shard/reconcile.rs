@@ -15,12 +15,11 @@ use unibus_proto::peer::{
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, pause, timeout};
 use unibus_raft_store::membership::{GroupMembership, MembershipError, MembershipStep};
 
-use super::Members;
-use super::decide::{Decision, Wanted, next};
+use super::Shards;
+use super::propose::{not_leader, to_peer_error_response};
+use crate::cluster::members::Members;
+use crate::cluster::members::decide::{Decision, Wanted, join, next};
 use crate::failure::Failure;
-use crate::service::Service;
-use crate::shard::Shards;
-use crate::shard::propose::{not_leader, to_peer_error_response};
 
 /// Pause between two rounds of the reconciler while a membership change is in progress.
 const RECONCILE_INTERVAL_WHILE_CHANGING: Duration = Duration::from_millis(100);
@@ -38,10 +37,10 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the members of each Raft group match the cluster's list of nodes, whenever this node leads the metadata group.
 /// Never returns.
-pub async fn run<E: Env>(members: Arc<Members<E>>, service: Service<E>) {
+pub async fn run<E: Env>(members: Arc<Members<E>>, shards: Shards<E>) {
     let mut told: Option<(InstantOf<E>, Vec<String>)> = None;
     loop {
-        let moving = reconcile_once(&members, service.shards()).await;
+        let moving = reconcile_once(&members, &shards).await;
         let period = if moving.is_empty() { RECONCILE_INTERVAL_WHILE_IDLE } else { RECONCILE_INTERVAL_WHILE_CHANGING };
         if moving.is_empty() {
             told = None;
@@ -122,7 +121,6 @@ async fn reconcile_group<E: Env>(
 }
 
 fn describe_membership_step(step: &MembershipStep) -> String {
-    use super::decide::join;
     match step {
         MembershipStep::AddLearner(node, _) => format!("adding node {node} as a learner"),
         MembershipStep::ChangeVoters { add, remove } if remove.is_empty() => format!("node {} votes", join(add)),

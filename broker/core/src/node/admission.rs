@@ -2,8 +2,6 @@
 //! with a blank disk, and admits the spare once the node has written that id into its directory. The leader checks the
 //! same conditions both times, and keeps no state in between.
 
-use std::time::Duration;
-
 use prost::Message;
 use unibus_machine::{healing_obstacle, spare_holder};
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
@@ -14,15 +12,10 @@ use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeState, Spare};
 use unibus_raft_store::env::{Duplex, Env, FrameRx, FrameTx};
 
-use super::search::{INQUIRY_INTERVAL, NO_MAJORITY_REMEDY};
+use crate::cluster::healing::{INQUIRY_INTERVAL, NO_MAJORITY_REMEDY, SILENCE_MIN};
 use crate::cluster::members::decide::has_live_majority;
 use crate::cluster::members::{Members, id_of, state};
 use crate::shard::Shards;
-
-/// Minimum time for which a node must have been unreachable before a node with a blank disk may replace it. The time
-/// outlasts an election or a restart, so that a second process with the same name does not displace a node that still
-/// has its data.
-pub const SILENCE_MIN: Duration = Duration::from_secs(10);
 
 /// Answers `peer`, which asks for the state of the cluster, or for a new node id because it has lost its disk.
 /// `directory` is the id of the peer's data directory, and `stage` is this node's own progress in forming the cluster.
