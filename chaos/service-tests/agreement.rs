@@ -3,7 +3,7 @@
 use unibus_broker_core::service::Caller;
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::{Instant, now, timeout};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, earliest, eventually, shard_of};
 use crate::simulation::simulate;

@@ -9,7 +9,7 @@ use unibus_proto::id::NodeId;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, TestService, User, by_subject, eventually, unique};
 use crate::simulation::{now_ms, simulate};

@@ -11,7 +11,7 @@ use unibus_proto::log::NodeRekey;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{
     CLUSTER, Cluster, User, add_user, claims, earliest, eventually, identity, sign_in_with_list, sign_key, signed,

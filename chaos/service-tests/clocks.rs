@@ -10,7 +10,7 @@ use unibus_proto::limits::CLOCK_SKEW_MAX;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, earliest, node_config, plan, shard_of};
 use crate::simulation::{now_ms, simulate};

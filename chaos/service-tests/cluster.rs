@@ -18,8 +18,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, Rng, now, sleep, timeout};
-use unibus_sim::sim::env::{SimEnv, SimRng};
-use unibus_sim::sim::firewall::Firewall;
+use unibus_sim_node::sim::env::{SimEnv, SimRng};
+use unibus_sim_node::sim::firewall::Firewall;
 
 use crate::simulation::{DATA_DIR, Hosts, now_ms};
 
@@ -484,4 +484,21 @@ pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
         assert!(start.elapsed() < PATIENCE, "{what}: not within {PATIENCE:?}");
         sleep::<SimEnv>(Duration::from_millis(10)).await;
     }
+}
+
+pub fn grant(filter: &str, rights: &[Right]) -> Option<Grant> {
+    Some(Grant { filter: filter.into(), rights: rights.iter().map(|&right| right.into()).collect() })
+}
+
+/// Grants rights through the local socket of node 1, and checks that they hold everywhere.
+pub async fn give(cluster: &Cluster, to: &str, filter: &str, rights: &[Right]) {
+    let request = AddGrantRequest { request_id: unique(16), principal: to.into(), grant: grant(filter, rights) };
+    let given = cluster.service(1).add_grant(&Caller::Local, request).await.unwrap();
+    assert_eq!(given.missing, Vec::<String>::new());
+}
+
+pub async fn take(cluster: &Cluster, from: &str, filter: &str, rights: &[Right]) {
+    let request = RemoveGrantRequest { request_id: unique(16), principal: from.into(), grant: grant(filter, rights) };
+    let taken = cluster.service(1).remove_grant(&Caller::Local, request).await.unwrap();
+    assert_eq!(taken.missing, Vec::<String>::new());
 }

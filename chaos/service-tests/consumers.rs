@@ -9,7 +9,7 @@ use unibus_proto::id::NodeId;
 use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
-use unibus_sim::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, User, add_user, by_subject, earliest, identity, shard_of};
 use crate::simulation::simulate;

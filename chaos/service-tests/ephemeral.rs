@@ -12,12 +12,12 @@ use unibus_proto::request::{DIRECT, REQUEST, Selector, TO};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{
-    CLUSTER, Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, id_of, latest, shard_of, unique,
+    CLUSTER, Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, give, id_of, latest, shard_of, take,
+    unique,
 };
-use crate::grants::{give, take};
 use crate::simulation::simulate;
 
 const EPHEMERAL: RoomPolicy =

@@ -7,7 +7,7 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, Reader, User, earliest, eventually, shard_of};
 use crate::simulation::simulate;

@@ -6,7 +6,7 @@ use unibus_broker_core::service::figures::{ConsumerFigures, Figures};
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, by_subject, earliest, eventually_async, identity};
 use crate::simulation::simulate;

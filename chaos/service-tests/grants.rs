@@ -9,27 +9,10 @@ use unibus_proto::limits::LEASE;
 use unibus_proto::log::{GrantChange, proposal::Command};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
-use crate::cluster::{Cluster, User, earliest, eventually, latest, unique};
+use crate::cluster::{Cluster, User, earliest, eventually, give, grant, latest, take, unique};
 use crate::simulation::simulate;
-
-fn grant(filter: &str, rights: &[Right]) -> Option<Grant> {
-    Some(Grant { filter: filter.into(), rights: rights.iter().map(|&right| right.into()).collect() })
-}
-
-/// Grants rights through the local socket of node 1, and checks that they hold everywhere.
-pub async fn give(cluster: &Cluster, to: &str, filter: &str, rights: &[Right]) {
-    let request = AddGrantRequest { request_id: unique(16), principal: to.into(), grant: grant(filter, rights) };
-    let given = cluster.service(1).add_grant(&Caller::Local, request).await.unwrap();
-    assert_eq!(given.missing, Vec::<String>::new());
-}
-
-pub async fn take(cluster: &Cluster, from: &str, filter: &str, rights: &[Right]) {
-    let request = RemoveGrantRequest { request_id: unique(16), principal: from.into(), grant: grant(filter, rights) };
-    let taken = cluster.service(1).remove_grant(&Caller::Local, request).await.unwrap();
-    assert_eq!(taken.missing, Vec::<String>::new());
-}
 
 pub async fn can(user: &User, right: Right, subject: &str) -> CheckAccessResponse {
     let request = CheckAccessRequest { user: String::new(), right: right.into(), subject: subject.into() };

@@ -23,8 +23,8 @@ use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, timeout};
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::node;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::node;
 
 use crate::cluster::{Cluster, PATIENCE, User, add_user, identity, shard_of};
 use crate::simulation::simulate;

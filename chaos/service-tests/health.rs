@@ -7,7 +7,7 @@ use unibus_broker_core::service::Caller;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::env::{Instant, now, sleep, spawn};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, eventually, shard_of, unique};
 use crate::simulation::simulate;

@@ -9,8 +9,8 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now};
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, TestService, eventually, shard_of};
 use crate::simulation::simulate;

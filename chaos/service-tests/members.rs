@@ -12,7 +12,7 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, Rng, now, sleep, spawn};
-use unibus_sim::sim::env::{SimEnv, SimRng};
+use unibus_sim_node::sim::env::{SimEnv, SimRng};
 
 use crate::cluster::{Cluster, PATIENCE, RETRY_PAUSE, TestService, User, earliest, eventually, unique};
 use crate::simulation::simulate;

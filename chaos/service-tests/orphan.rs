@@ -11,8 +11,8 @@ use unibus_raft_store::env::{FrameRx, FrameTx, Lane};
 use unibus_raft_store::stream::open_stream;
 use unibus_raft_store::types::Member;
 use unibus_raft_store::{Identity, StoreConfig};
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::node::open_store;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::node::open_store;
 
 use crate::cluster::{CLUSTER, eventually, node_config, plan};
 use crate::simulation::{Hosts, simulate};

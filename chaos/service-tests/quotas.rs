@@ -9,7 +9,7 @@ use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, add_user, by_subject, identity, unique};
 use crate::simulation::simulate;

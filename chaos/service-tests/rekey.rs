@@ -6,7 +6,7 @@ use unibus_broker_core::service::{Caller, Failure};
 use unibus_host::files::Identity;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::*;
-use unibus_sim::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::cluster::{CLUSTER, Cluster, User, add_user, by_subject, fingerprint, identity, latest, unique};
 use crate::simulation::simulate;

@@ -7,7 +7,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{RosterAppend, reply::Reply};
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, latest, shard_of};
 use crate::simulation::simulate;

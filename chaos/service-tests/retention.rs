@@ -5,7 +5,7 @@ use std::time::Duration;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, by_subject, earliest, eventually, id_of, shard_of};
 use crate::simulation::simulate;

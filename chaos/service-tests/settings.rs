@@ -4,7 +4,7 @@ use unibus_broker_core::service::Caller;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::timeout;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, PATIENCE, eventually, node_config, plan};
 use crate::simulation::{Hosts, simulate};

@@ -8,16 +8,16 @@ use openraft_rt::AsyncRuntime;
 use unibus_broker_core::node::{Node, NodeConfig};
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Clock;
-use unibus_sim::sim::clock::SimClock;
-use unibus_sim::sim::disk::SimDisk;
-use unibus_sim::sim::env::{SimEnv, SimRng};
-use unibus_sim::sim::executor::Domain;
-use unibus_sim::sim::firewall::Firewall;
-use unibus_sim::sim::grpc::{Listeners, SimPlatform};
-use unibus_sim::sim::hub::{Endpoint, Hub};
-use unibus_sim::sim::net::SimNet;
-use unibus_sim::sim::node;
-use unibus_sim::sim::runtime::{Handle, SimRuntime};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::disk::SimDisk;
+use unibus_sim_node::sim::env::{SimEnv, SimRng};
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::firewall::Firewall;
+use unibus_sim_node::sim::grpc::Listeners;
+use unibus_sim_node::sim::hub::{Endpoint, Hub};
+use unibus_sim_node::sim::net::SimNet;
+use unibus_sim_node::sim::node;
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
 use crate::cluster::sign_key;
 
@@ -94,11 +94,12 @@ impl Hosts {
         Handle::current().spawn_in(process, starting).await.expect("no panic").expect("the node starts")
     }
 
-    /// Lets a node listen at an address, and returns the platform with which the SDK reaches it.
-    pub fn serve(&self, node: &Node<SimEnv>, address: &str, listeners: &Listeners) -> SimPlatform {
+    /// Lets a node listen at an address, and returns the network through which clients reach it.
+    #[allow(dead_code, reason = "only the tests in `chaos/tests/sdk/` have clients")]
+    pub fn listen(&self, node: &Node<SimEnv>, address: &str, listeners: &Listeners) -> Arc<Hub> {
         let id = node.identity().node;
         listeners.listen(address, id, self.processes[&id], node::routes(node.service()));
-        SimPlatform::new(seed(), 1, self.hub.clone(), listeners.clone())
+        self.hub.clone()
     }
 
     /// Shuts a node down and ends its process.

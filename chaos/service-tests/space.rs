@@ -15,7 +15,7 @@ use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now, sleep};
 use unibus_raft_store::space::{SpaceLevel, SpaceMarks};
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, RETRY_PAUSE, User, add_user, earliest, eventually, identity, shard_of, unique};
 use crate::simulation::simulate;

@@ -9,7 +9,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
+use unibus_sim_node::sim::env::SimEnv;
 
 use crate::cluster::{Cluster, User, eventually, id_of, shard_of};
 use crate::simulation::{now_ms, simulate};

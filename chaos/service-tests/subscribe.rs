@@ -7,8 +7,8 @@ use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::*;
-use unibus_sim::sim::join::SimJoinHandle;
-use unibus_sim::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::join::SimJoinHandle;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::cluster::{Cluster, User, add_user, earliest, identity, latest};
 use crate::simulation::simulate;

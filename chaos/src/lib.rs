@@ -10,4 +10,4 @@ pub mod fuzz;
 pub mod output;
 pub mod real;
 
-pub use unibus_sim::{backups, history, invariants, plan, run, scenarios, sim};
+pub use unibus_sim::{backups, run, scenarios};

@@ -1,6 +1,6 @@
 package unibus
 
-// These tests misstate the node's time, as chaos/service-tests/signed_times.rs does for the Rust SDK.
+// These tests misstate the node's time, as chaos/tests/sdk/signed_times.rs does for the Rust SDK.
 
 import (
 	"encoding/json"

@@ -8,8 +8,8 @@ use tonic::codec::Streaming;
 use unibus_broker_core::service::Caller;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::timeout;
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::node;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::node;
 
 use super::code;
 use super::wire::{Credential, open};

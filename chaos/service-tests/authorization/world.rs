@@ -9,14 +9,14 @@ use unibus_broker_core::service::Caller;
 use unibus_host::files::Identity;
 use unibus_proto::message_signature::Content;
 use unibus_proto::v1::*;
-use unibus_sim::sim::node;
+use unibus_sim_node::sim::node;
 
 use super::wire::Credential;
 use crate::cluster::{
-    CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, id_of, identity, sign_key, signed, unique,
+    CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, give, id_of, identity, sign_key, signed,
+    unique,
 };
 use crate::ephemeral::revoke_device;
-use crate::grants::give;
 use crate::rekey::with_new_key;
 use crate::simulation::now_ms;
 

@@ -5,10 +5,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use unibus_sim::history::History;
-use unibus_sim::history::file;
-use unibus_sim::history::file::About;
-use unibus_sim::invariants;
+use unibus_sim_node::history::History;
+use unibus_sim_node::history::file;
+use unibus_sim_node::history::file::About;
+use unibus_sim_node::invariants;
 
 use super::live::{HARNESS_ERROR, UNKNOWN};
 use crate::output::chart;

@@ -7,10 +7,10 @@ use std::process::ExitCode;
 
 use clap::Args;
 use serde_json::json;
-use unibus_sim::history::History;
-use unibus_sim::history::file::About;
-use unibus_sim::plan::script::{BUILT_IN, Script};
 use unibus_sim::run;
+use unibus_sim_node::history::History;
+use unibus_sim_node::history::file::About;
+use unibus_sim_node::plan::script::{BUILT_IN, Script};
 
 use super::live::{HARNESS_ERROR, UNKNOWN, on_the_floor};
 use super::report;

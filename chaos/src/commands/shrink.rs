@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::ExitCode;
 
-use unibus_sim::plan::{Plan, Timed};
-use unibus_sim::sim::hub::LinkTiming;
+use unibus_sim_node::plan::{Plan, Timed};
+use unibus_sim_node::sim::hub::LinkTiming;
 
 use super::live::HARNESS_ERROR;
 use super::sim::{Sim, name};
@@ -105,7 +105,7 @@ impl<'a> Shrink<'a> {
         plan.write(self.path, "Being shrunk.")?;
         let output = sweep::run_one(
             ["--plan", &self.path.to_string_lossy()],
-            &Sim { load_ms: unibus_sim::plan::LOAD_MS, ..self.sim.clone() },
+            &Sim { load_ms: unibus_sim_node::plan::LOAD_MS, ..self.sim.clone() },
         )?;
         match output.status.code() {
             Some(0..=2) => Ok(sweep::promises(&output)),

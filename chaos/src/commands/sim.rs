@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use unibus_sim::history::file::About;
-use unibus_sim::plan::Plan;
 use unibus_sim::run::{self, Report};
 use unibus_sim::scenarios::{self, distance, lies, secrets, set_back, siblings};
-use unibus_sim::sim::trace::Stamp;
+use unibus_sim_node::history::file::About;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::trace::Stamp;
 
 use super::mutant::{self, Mutant};
 use super::{live, shrink, sweep};
@@ -51,7 +51,7 @@ pub struct Sim {
     #[arg(long, conflicts_with_all = ["seed", "trace"])]
     pub twice: bool,
     /// Duration of load and faults, in virtual milliseconds.
-    #[arg(long, default_value_t = unibus_sim::plan::LOAD_MS)]
+    #[arg(long, default_value_t = unibus_sim_node::plan::LOAD_MS)]
     pub load_ms: u64,
     /// Plays a scripted regression instead of the seed's plan.
     #[arg(long)]
@@ -150,7 +150,7 @@ struct VirtualTime;
 
 impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     fn format_time(&self, writer: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
-        use unibus_sim::sim::timer::SimInstant;
+        use unibus_sim_node::sim::timer::SimInstant;
         write!(writer, "{}", Stamp(SimInstant::try_now().map_or(0, SimInstant::nanos)))
     }
 }
@@ -249,7 +249,7 @@ impl Sim {
         if let Some(scenario) = self.scenario {
             arguments += &format!(" --scenario {}", name(scenario));
         }
-        if self.load_ms != unibus_sim::plan::LOAD_MS {
+        if self.load_ms != unibus_sim_node::plan::LOAD_MS {
             arguments += &format!(" --load-ms {}", self.load_ms);
         }
         if let Some(mutant) = self.mutant {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use unibus_sim::plan::healing::Step;
 use unibus_sim::run::inflict::KINDS;
+use unibus_sim_node::plan::healing::Step;
 
 use super::sim::Sim;
 

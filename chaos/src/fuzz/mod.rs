@@ -65,7 +65,6 @@ mod tests {
     #[test]
     fn the_corpora_break_no_promise() {
         for (name, target) in TARGETS {
-            // The package in `service-tests/` builds this test.
             let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(name);
             let files: Vec<_> = fs::read_dir(&dir).expect("each target has a corpus").collect();
             assert!(!files.is_empty(), "{} is empty", dir.display());

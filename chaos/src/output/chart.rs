@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_sim::history::file::About;
-use unibus_sim::history::{History, Publish};
-use unibus_sim::sim::net::host_of;
+use unibus_sim_node::history::file::About;
+use unibus_sim_node::history::{History, Publish};
+use unibus_sim_node::sim::net::host_of;
 
 const WIDTH: f64 = 1_000.0;
 /// Width of the labels to the left of the charts.
@@ -160,8 +160,8 @@ impl<'a> Chart<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use unibus_sim::history::testing::publish;
-    use unibus_sim::history::{Hit, Outcome};
+    use unibus_sim_node::history::testing::publish;
+    use unibus_sim_node::history::{Hit, Outcome};
 
     #[test]
     fn a_page_names_faults_and_what_is_broken_and_lets_no_text_be_markup() {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use unibus_client::Client;
 use unibus_proto::v1::{GroupVerification, VerifyResponse};
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 /// Time in which every replica can be compared when there is no load.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinHandle;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use super::fault::{Deed, Timed};
 use super::floor::{Floor, RealNode};

@@ -1,6 +1,6 @@
 //! The faults of a round as data: nodes, times and deeds. Pure.
 
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::sim::random::Random;
 
 /// An action on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

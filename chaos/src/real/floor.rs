@@ -16,7 +16,7 @@ use unibus_client::proto::files::Identity;
 use unibus_client::{Client, ClientConfig, TokioPlatform};
 use unibus_proto::id::{Handle, NodeId};
 use unibus_proto::v1::DeviceKind;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::sim::random::Random;
 
 use super::clock::FakeClock;
 use super::disk::LoopDisk;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use unibus_sim::history::History;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::history::History;
+use unibus_sim_node::invariants::Violation;
 
 /// Longest permitted time without an acknowledgement when one node dies.
 const GAP_MAX: Duration = Duration::from_secs(3);
@@ -36,8 +36,8 @@ pub fn judge(longest: Duration) -> Result<(), Violation> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use unibus_sim::history::Outcome;
-    use unibus_sim::history::testing::publish;
+    use unibus_sim_node::history::Outcome;
+    use unibus_sim_node::history::testing::publish;
 
     const SECOND: u64 = 1_000_000_000;
 
@@ -46,7 +46,7 @@ mod tests {
         let times = (1..6_000).map(|number| number * SECOND / 100).filter(|at| !hole.contains(at));
         let publishes = times.zip(1..).map(|(at, sequence)| {
             let outcome = Outcome::Acked { at, sequence };
-            unibus_sim::history::Publish { outcome, ..publish(sequence) }
+            unibus_sim_node::history::Publish { outcome, ..publish(sequence) }
         });
         let mut history = History::default();
         history.publishes = publishes.collect();

@@ -13,9 +13,9 @@ use unibus_client::Client;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::stored::segment::{last_segment, rewrite_number};
 use unibus_raft_store::segment::segment_id;
-use unibus_sim::history::Status;
-use unibus_sim::history::record::Recorder;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::history::Status;
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::Violation;
 
 /// Longest time after healing until all replicas have applied the log up to one index.
 const CONVERGE: Duration = Duration::from_secs(30);

@@ -1,7 +1,7 @@
 //! Latency of publishes. Pure.
 
 use serde_json::{Value, json};
-use unibus_sim::history::History;
+use unibus_sim_node::history::History;
 
 /// Latency of publishes, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

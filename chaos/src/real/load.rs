@@ -15,9 +15,9 @@ use unibus_proto::code::Outcome as Happened;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRetention};
-use unibus_sim::history::Outcome;
-use unibus_sim::history::record::Recorder;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::sim::random::Random;
 
 /// Messages in flight of each writer, in turn: some writers wait for each answer, some have many messages in flight.
 pub const MIXED: &[usize] = &[1, 64, 1, 16];

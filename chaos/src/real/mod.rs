@@ -5,7 +5,7 @@
 //! back through each node, [`inspect`] compares the nodes' data, and [`agreement`] asks the nodes to compare it.
 //! [`power`] cuts power in rounds that [`fault`] draws, and [`play`] plays a scenario file; [`scenarios`] and [`tree`]
 //! are scripted.
-//! Observations go into the same history as those of the simulator, and the same [`invariants`](unibus_sim::invariants)
+//! Observations go into the same history as those of the simulator, and the same [`invariants`](unibus_sim_node::invariants)
 //! check it.
 #![allow(
     clippy::disallowed_methods,

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_sim::clients::registers::OTHERS;
-use unibus_sim::history::History;
-use unibus_sim::invariants::Violation;
-use unibus_sim::plan::script::{Kind, Moment, Script, Whom};
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::History;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::script::{Kind, Moment, Script, Whom};
+use unibus_sim_node::sim::random::Random;
 
 use super::floor::FloorConfig;
 use super::load::{LoadConfig, MIXED};

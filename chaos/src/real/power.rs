@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use unibus_sim::clients::keys::{Exchange, TAKERS, device_of};
-use unibus_sim::history::{History, Outcome};
-use unibus_sim::invariants::{self, Violation};
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::{History, Outcome};
+use unibus_sim_node::invariants::{self, Violation};
+use unibus_sim_node::sim::random::Random;
 
 use super::fault::{Chances, RoundPlan};
 use super::floor::FloorConfig;

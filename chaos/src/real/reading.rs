@@ -7,7 +7,8 @@ use unibus_client::{Client, Start, SubscribeOptions};
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
-use unibus_sim::history::{Entry, History, record};
+use unibus_sim::clients::workload::entry_of;
+use unibus_sim_node::history::{Entry, History};
 
 /// Longest read: one that takes longer hangs.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -75,7 +76,7 @@ impl NodeReader {
         let mut subscription = self.client.subscribe(&self.filter, Start::Earliest, options).await.map_err(failed)?;
         let mut entries: BTreeMap<RoomId, Vec<Entry>> = BTreeMap::new();
         while let Some(item) = subscription.next().await {
-            if let Some((room, entry)) = record::of_item(&item.map_err(failed)?) {
+            if let Some((room, entry)) = entry_of(&item.map_err(failed)?) {
                 entries.entry(room).or_default().push(entry);
             }
         }
@@ -101,8 +102,8 @@ pub fn note(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use unibus_sim::history::testing::{NODES, ROOM, entry, publish};
-    use unibus_sim::invariants;
+    use unibus_sim_node::history::testing::{NODES, ROOM, entry, publish};
+    use unibus_sim_node::invariants;
 
     fn history(read: [&[u64]; 2], begins: &BTreeMap<RoomId, Sequence>) -> History {
         let mut history = History::default();

@@ -7,8 +7,8 @@ use std::time::Duration;
 use unibus_client::Client;
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::subject::SubjectFilter;
-use unibus_sim::history::record::Recorder;
-use unibus_sim::invariants::{self, Violation};
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::{self, Violation};
 
 use super::agreement;
 use super::deeds::Doing;

@@ -13,7 +13,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::sim::random::Random;
 
 /// Larger than any datagram.
 const DATAGRAM_BYTES: usize = 64 << 10;

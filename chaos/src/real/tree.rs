@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_sim::invariants::Violation;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::random::Random;
 
 use super::fault::Deed;
 use super::floor::FloorConfig;

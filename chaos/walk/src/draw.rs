@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::sim::random::Random;
 
 use crate::route::{
     Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Loot, Mishap, NodeChange, Place,

@@ -7,8 +7,8 @@ use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use openraft_rt::AsyncRuntime;
 use serde::{Deserialize, Serialize};
-use unibus_sim::sim::entropy::SeededEntropy;
-use unibus_sim::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::entropy::SeededEntropy;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::coverage::{Coverage, METHODS, pairs_of};
 use crate::draw::Feature;

@@ -10,11 +10,11 @@ use unibus_client::state::{Lock, RoomState};
 use unibus_client::{Error, ErrorCode, Position, Received, RoomPublisher, Start, Unibus};
 use unibus_host::files::Identity;
 use unibus_proto::id::RoomId;
-use unibus_sim::backups::Saved;
-use unibus_sim::sim::executor::Domain;
-use unibus_sim::sim::hub::Endpoint;
-use unibus_sim::sim::random::Random;
-use unibus_sim::sim::runtime::Handle;
+use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::Handle;
 
 use crate::coverage::api;
 use crate::model::{Fate, Model, Number, Room, Sent, body_of, number_of};

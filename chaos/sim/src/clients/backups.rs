@@ -10,23 +10,13 @@ use unibus_host::backup::files_of;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::NodeId;
 use unibus_proto::v1::BackupRecord;
+use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use crate::run::{Run, locked};
-use crate::sim::runtime::SimRuntime;
 
 /// Pause after an attempt that failed.
 const RETRY: Duration = Duration::from_millis(200);
-
-/// A complete backup.
-#[derive(Clone, Debug)]
-pub struct Saved {
-    /// Time of the client's call. Everything that was answered before is in the backup.
-    pub began: u64,
-    /// Its record.
-    pub record: BackupRecord,
-    /// The files that the record lists.
-    pub files: BTreeMap<FileSum, Bytes>,
-}
 
 impl Run {
     /// Takes a backup through a node, retrying until it is complete. False if the load ended before that.

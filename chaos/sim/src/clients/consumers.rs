@@ -7,18 +7,18 @@ use unibus_client::{Client, Consumer, Error, Start};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{ConsumerSettings, delivery};
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::invariants::consumers::INVARIANT;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::lost_answers::LossyWorker;
 use super::workload::Load;
-use crate::history::record::Recorder;
-use crate::invariants::Violation;
-use crate::invariants::consumers::INVARIANT;
-use crate::plan::Plan;
+use crate::liar::Liar;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::liar::Liar;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 const WORKERS: u64 = 3;
 /// Client number of the worker that loses answers; no other client has it.

@@ -9,16 +9,16 @@ use unibus_host::files::Identity;
 use unibus_proto::code::Outcome as Happened;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
 use super::workload::Load;
-use crate::history::Outcome;
-use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::platform::SimPlatform;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
-use crate::sim::random::Random;
-use crate::sim::runtime::{Handle, SimRuntime};
 
 /// A subject that the readers of stored rooms do not select.
 const SUBJECT: &str = "live.cpu";

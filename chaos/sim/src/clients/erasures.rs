@@ -9,15 +9,15 @@ use unibus_client::{Client, Error, ErrorCode, Publisher, PurgeBefore};
 use unibus_proto::id::NodeId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, Wipe, delivery::Entry};
+use unibus_sim_node::history::erasures::{Reading, Remains};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::timer::SimInstant;
 
-use crate::history::erasures::{Reading, Remains};
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
-use crate::sim::timer::SimInstant;
 
 /// Longest pause between two rounds, in milliseconds.
 const ROUND_PAUSE_MS_MAX: u64 = 3_000;

@@ -10,15 +10,15 @@ use unibus_proto::id::Handle as User;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{DeviceKind, Right, UserRole};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
 use super::workload::Load;
-use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::platform::SimPlatform;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
-use crate::sim::random::Random;
-use crate::sim::runtime::{Handle, SimRuntime};
 
 /// Selects the stored rooms.
 const ROOMS: &str = "sim.>";

@@ -8,14 +8,14 @@ use unibus_client::{Client, Error, ErrorCode, Message, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
+use unibus_sim_node::history::in_order::Received;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::workload::Load;
-use crate::history::in_order::Received;
-use crate::plan::Plan;
 use crate::run::Run;
-use crate::sim::executor::Domain;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 const WORKERS: u64 = 3;
 const KEYS: u64 = 3;

@@ -19,16 +19,16 @@ use unibus_proto::v1::{
     DeviceEnd, DeviceKind, ListKeyringsRequest, RoomPolicy, RoomRef, RoomRole, RosterEvent, RosterOp, SealedBody,
     UserRole, room_ref,
 };
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::history::keyrings::{Change, Reading, Said};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::join::SimJoinHandle;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use crate::history::Outcome;
-use crate::history::keyrings::{Change, Reading, Said};
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::join::SimJoinHandle;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// Longest pause of each client, in milliseconds. Signatures and key exchanges cost real time, so there are few.
 const PAUSE_MS_MAX: u64 = 3_000;

@@ -12,14 +12,14 @@ use unibus_client::Client;
 use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::v1::{ClaimKeysRequest, ClaimKeysResponse, DeviceName, OneTimeKey, PublishKeysRequest, Signed};
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use crate::history::record::Recorder;
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// Number of clients that take keys.
 pub const TAKERS: u64 = 2;

@@ -8,15 +8,15 @@ use unibus_client::{Client, Error, Start};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRetention};
 use unibus_raft_store::env::Clock;
+use unibus_sim_node::history::log_time::Ahead;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::{Fault, Plan};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::workload::Load;
-use crate::history::log_time::Ahead;
-use crate::invariants::Violation;
-use crate::plan::{Fault, Plan};
 use crate::run::{Run, SAMPLE, liveness};
-use crate::sim::clock::SimClock;
-use crate::sim::executor::Domain;
-use crate::sim::runtime::SimRuntime;
 
 /// Retention time in milliseconds. It is longer than most runs: what is dropped was dropped too early.
 const KEPT_MS: u64 = 60_000;
@@ -29,7 +29,7 @@ const SETTINGS: ConsumerSettings =
 impl Run {
     /// Starts the load if the plan has clocks that step.
     pub(crate) async fn start_log_time(&self, plan: &Plan, _rooms: &[RoomId]) -> Result<(), Violation> {
-        let is_clock = |timed: &crate::plan::Timed| matches!(timed.fault, Fault::Clock { .. });
+        let is_clock = |timed: &unibus_sim_node::plan::Timed| matches!(timed.fault, Fault::Clock { .. });
         if !plan.faults.iter().any(is_clock) {
             return Ok(());
         }

@@ -9,11 +9,11 @@ use unibus_client::{Client, Error, ErrorCode, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, FetchResponse, RoomPolicy};
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::workload::Load;
-use crate::sim::liar::Liar;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
+use crate::liar::Liar;
 
 const SETTINGS: ConsumerSettings =
     ConsumerSettings { ack_wait_ms: 1_000, deliveries_max: 1, unacked_max: 64, retry_ms: 100 };

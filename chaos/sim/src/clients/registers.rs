@@ -14,15 +14,15 @@ use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerSettings, Right, Room, RoomPolicy, RoomRetention, RoomRole, UserRole};
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::history::registers::{Kind, Register, Versions};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use crate::history::record::Recorder;
-use crate::history::registers::{Kind, Register, Versions};
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// Number of readers for each node. When a paused node is resumed, some of their reads wait in it.
 pub const READERS: u64 = 2;

@@ -9,14 +9,14 @@ use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
+use unibus_sim_node::history::removals::{Deleted, Delivered, Seen};
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::workload::Load;
-use crate::history::removals::{Deleted, Delivered, Seen};
-use crate::plan::Plan;
 use crate::run::Run;
-use crate::sim::executor::Domain;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// Longest time to live of a message, in milliseconds. Some are over before the purge.
 const TTL_MS_MAX: u64 = 10_000;

@@ -9,12 +9,12 @@ use unibus_client::{Client, Error, ErrorCode, Item, Start, SubscribeOptions};
 use unibus_host::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
 
 use super::keyrings::create_encrypted;
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, locked};
-use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a replaced key is shown, and used when the room's admins have signed it";
 

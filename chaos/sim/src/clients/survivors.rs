@@ -14,11 +14,12 @@ use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::history::survivors::Survived;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use super::backups::{self, Saved};
-use crate::history::survivors::Survived;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
+use super::backups;
 
 const LOG: &str = "outlive.log";
 const SECRETS: &str = "outlive.secrets";

@@ -7,19 +7,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Publisher, Receipt, Start, SubscribeOptions};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Publisher, Receipt, Start, SubscribeOptions};
 use unibus_host::files::Identity;
 use unibus_proto::code::Outcome as Happened;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::{RoomPolicy, RoomRetention};
+use unibus_proto::v1::RoomPolicy;
+use unibus_sim_node::history::record::{Recorder, roster_entry};
+use unibus_sim_node::history::{Entry, EntryId, Outcome};
+use unibus_sim_node::plan::rooms::retention;
+use unibus_sim_node::sim::random::{Random, hash_bytes};
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
-use crate::history::Outcome;
-use crate::history::record::Recorder;
-use crate::sim::grpc::SimPlatform;
-use crate::sim::random::Random;
-use crate::sim::runtime::{Handle, SimRuntime};
+use crate::platform::SimPlatform;
 
 /// Time for which the SDK retries. It is longer than any fault, so that every call gets through.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -73,16 +74,6 @@ pub async fn create_rooms(client: &Client, count: u64) -> Result<Vec<RoomId>, St
         rooms.push(RoomId::from_bytes(&created.room.room_id).map_err(|error| error.to_string())?);
     }
     Ok(rooms)
-}
-
-/// Every fourth room keeps everything; the others little, by number of entries, by bytes or by age.
-fn retention(number: u64) -> Option<RoomRetention> {
-    match number % 4 {
-        1 => Some(RoomRetention { max_messages: 40, ..RoomRetention::default() }),
-        2 => Some(RoomRetention { max_bytes: 30_000, ..RoomRetention::default() }),
-        3 => Some(RoomRetention { max_age_ms: 3_000, ..RoomRetention::default() }),
-        _ => None,
-    }
 }
 
 fn outcome(answer: Result<unibus_client::Ack, Error>) -> Outcome {
@@ -264,7 +255,11 @@ pub async fn read(load: Load, platform: SimPlatform, identity: Identity, plan: R
         resumes = resumes.and_then(|(after, times)| (times > 1).then(|| (after, times - 1)));
         while left > 0 {
             match subscription.next().await {
-                Some(Ok(item)) => load.recorder.read(reader, &item),
+                Some(Ok(item)) => {
+                    if let Some((room, entry)) = entry_of(&item) {
+                        load.recorder.read(reader, room, entry);
+                    }
+                }
                 Some(Err(error)) => {
                     Handle::current().note(&format!("{} lost its subscription: {error}", plan.name));
                     break;
@@ -289,22 +284,14 @@ async fn move_on(load: &Load, client: &Client, positions: &mut BTreeMap<RoomId, 
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::plan::Plan;
-
-    #[test]
-    fn rooms_keep_everything_or_little_in_each_way_and_seeds_have_them_all() {
-        let kinds: Vec<_> = (0..4).map(retention).collect();
-        assert_eq!(kinds[0], None);
-        let bounded = |kind: &Option<RoomRetention>| {
-            let kind = kind.unwrap_or_default();
-            [kind.max_messages > 0, kind.max_bytes > 0, kind.max_age_ms > 0]
-        };
-        assert_eq!(bounded(&kinds[1]), [true, false, false]);
-        assert_eq!(bounded(&kinds[2]), [false, true, false]);
-        assert_eq!(bounded(&kinds[3]), [false, false, true]);
-        assert!((0..20).filter(|seed| Plan::of_seed(*seed).rooms >= 4).count() >= 5);
+/// The entry that a reader received, if the item is one.
+pub fn entry_of(item: &Item) -> Option<(RoomId, Entry)> {
+    match item {
+        Item::Message(message) => {
+            let id = EntryId::Message(message.producer, message.number);
+            Some((message.room_id, Entry { sequence: message.sequence.0, id, body: hash_bytes(&message.body) }))
+        }
+        Item::Roster(change) => Some((change.room_id, roster_entry(change.sequence.0, change.entry.event.as_ref()))),
+        Item::CaughtUp => None,
     }
 }

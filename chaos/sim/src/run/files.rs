@@ -5,12 +5,12 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::Group;
+use unibus_sim_node::history::FileName;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::Run;
-use crate::history::FileName;
-use crate::invariants::Violation;
-use crate::sim::env::SimEnv;
-use crate::sim::runtime::SimRuntime;
 
 const BROKEN: &str = "files can be read";
 /// Longest time until the log has the hash of a segment that was cut. Leaders report them each second.

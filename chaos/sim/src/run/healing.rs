@@ -8,17 +8,17 @@ use openraft_rt::{AsyncRuntime, Instant};
 use unibus_broker_core::cluster::healing::FirstAdmin;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_raft_store::env::Clock;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::healing::{Interruption, Mishap, SILENCE_MS, Step};
+use unibus_sim_node::plan::{Fault, Plan, Timed};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::filesystem::Filesystem;
+use unibus_sim_node::sim::join::SimJoinHandle;
+use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::timer::SimInstant;
 
 use super::{Run, SAMPLE, liveness, locked};
-use crate::invariants::Violation;
-use crate::plan::healing::{Interruption, Mishap, SILENCE_MS, Step};
-use crate::plan::{Fault, Plan, Timed};
-use crate::sim::clock::SimClock;
-use crate::sim::executor::Domain;
-use crate::sim::filesystem::Filesystem;
-use crate::sim::join::SimJoinHandle;
-use crate::sim::runtime::SimRuntime;
-use crate::sim::timer::SimInstant;
 
 /// Spares of each node: one for the loss, one for a second loss, and one for a return of the old disk.
 pub(super) const SPARES: u64 = 3;

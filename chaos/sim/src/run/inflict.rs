@@ -4,15 +4,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-
 use unibus_proto::id::NodeId;
+use unibus_sim_node::history::Hit;
+use unibus_sim_node::plan::Fault;
+use unibus_sim_node::sim::disk::FileKind;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{Run, locked};
-use crate::history::Hit;
-use crate::plan::Fault;
-use crate::sim::disk::FileKind;
-use crate::sim::hub::Endpoint;
-use crate::sim::runtime::SimRuntime;
 
 /// Longest wait for a sync that can fail: segments are synced only with checkpoints.
 const BAD_SYNC_PATIENCE: Duration = Duration::from_secs(2);

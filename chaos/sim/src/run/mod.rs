@@ -1,6 +1,5 @@
 //! A simulated run: form a cluster, apply load and faults, heal it, let it settle, cut the power, check the promises.
 
-pub mod cluster;
 pub mod files;
 mod healing;
 pub mod inflict;
@@ -22,21 +21,21 @@ use unibus_host::files::Identity;
 use unibus_proto::id::{NodeId, RequestId, RoomId};
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{AddUserRequest, DeviceKind, UserRole};
+use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::cluster::{Cluster, client_address};
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::history::{History, Outcome};
+use unibus_sim_node::invariants::{self, Violation};
+use unibus_sim_node::plan::{Fault, Plan, Timed};
+use unibus_sim_node::sim::entropy::SeededEntropy;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
+use unibus_sim_node::sim::timer::SimInstant;
 
-use crate::clients::backups::Saved;
 use crate::clients::workload::{self, Load, Producer, ReaderPlan};
-use crate::history::record::Recorder;
-use crate::history::{History, Outcome};
-use crate::invariants::{self, Violation};
-use crate::plan::{Fault, Plan, Timed};
-use crate::sim::entropy::SeededEntropy;
-use crate::sim::executor::Domain;
-use crate::sim::grpc::SimPlatform;
-use crate::sim::hub::Endpoint;
-use crate::sim::random::Random;
-use crate::sim::runtime::{Handle, SimRuntime};
-use crate::sim::timer::SimInstant;
-use cluster::{Cluster, client_address};
+use crate::platform::SimPlatform;
 
 /// Longest time until a cluster of blank nodes forms, and until a healed one serves.
 pub(crate) const READY: Duration = Duration::from_secs(30);
@@ -437,7 +436,7 @@ impl Run {
         &self,
         plan: &Plan,
         rooms: &[RoomId],
-    ) -> Vec<impl Future<Output = Result<(), crate::sim::join::SimJoinError>> + Send + Unpin + use<>> {
+    ) -> Vec<impl Future<Output = Result<(), unibus_sim_node::sim::join::SimJoinError>> + Send + Unpin + use<>> {
         let mut running = Vec::new();
         for number in 0..plan.producers {
             let domain = self.handle.open_domain(&format!("p{number}"));
@@ -470,7 +469,7 @@ impl Run {
         self.handle.note("heal");
         self.cluster.resume_all();
         self.cluster.hub().heal_all();
-        self.cluster.hub().set_timing(crate::sim::hub::LinkTiming {
+        self.cluster.hub().set_timing(unibus_sim_node::sim::hub::LinkTiming {
             stream_loss_per_million: 0,
             connection_loss_per_million: 0,
             ..plan.link

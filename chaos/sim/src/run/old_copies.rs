@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use unibus_proto::id::{NodeId, RoomId};
+use unibus_sim_node::history::old_copies::{Outcome, Start};
+use unibus_sim_node::plan::Target;
+use unibus_sim_node::sim::filesystem::Filesystem;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{Run, locked};
-use crate::history::old_copies::{Outcome, Start};
-use crate::plan::Target;
-use crate::sim::filesystem::Filesystem;
-use crate::sim::hub::Endpoint;
-use crate::sim::runtime::SimRuntime;
 
 /// Interval at which the nodes' reports are read.
 const LOOK: Duration = Duration::from_millis(20);

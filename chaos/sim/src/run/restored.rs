@@ -3,15 +3,15 @@
 
 use unibus_client::state::StateError;
 use unibus_proto::id::{NodeId, RoomId};
+use unibus_sim_node::cluster::client_address;
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::random::Random;
 
-use super::cluster::client_address;
 use super::{Load, READY, Run, liveness, locked};
 use crate::clients::state::restores::Survivor;
 use crate::clients::survivors::Survivors;
-use crate::history::Outcome;
-use crate::history::record::Recorder;
-use crate::invariants::Violation;
-use crate::sim::random::Random;
 
 impl Run {
     /// Stops all nodes and continues on new ones, if a backup was taken.

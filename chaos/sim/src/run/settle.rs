@@ -8,12 +8,12 @@ use openraft_rt::AsyncRuntime;
 use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_raft_store::Group;
+use unibus_sim_node::history::{Entry, record};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{READY, Run, SAMPLE, liveness};
-use crate::history::{Entry, record};
-use crate::invariants::Violation;
-use crate::sim::env::SimEnv;
-use crate::sim::runtime::SimRuntime;
 
 /// Longest time after healing until all replicas are equal.
 const CONVERGE: Duration = Duration::from_secs(30);

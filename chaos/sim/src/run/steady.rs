@@ -7,14 +7,14 @@ use futures::future::{join, join_all};
 use openraft_rt::{AsyncRuntime, Instant};
 use unibus_client::{Client, Publisher};
 use unibus_proto::id::{GroupId, NodeId, RoomId};
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::invariants::steady::{self, Period, Request};
+use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::timer::SimInstant;
 
 use super::{Run, liveness};
 use crate::clients::workload;
-use crate::history::Outcome;
-use crate::invariants::Violation;
-use crate::invariants::steady::{self, Period, Request};
-use crate::sim::runtime::SimRuntime;
-use crate::sim::timer::SimInstant;
 
 /// Idle time of a period: longer than a lease and an election timeout at any distance.
 const IDLE: Duration = Duration::from_secs(3);

@@ -8,15 +8,15 @@ use std::time::Duration;
 use openraft_rt::{AsyncRuntime, Instant};
 use unibus_client::{Client, ClientConfig};
 use unibus_proto::id::{GroupId, NodeId, RoomId};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::{Fault, Plan, Timed};
+use unibus_sim_node::sim::geography::Route;
+use unibus_sim_node::sim::hub::{Endpoint, LinkTiming};
+use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::timer::SimInstant;
 
 use super::{liveness, unfit};
-use crate::invariants::Violation;
-use crate::plan::{Fault, Plan, Timed};
 use crate::run::{READY, Report, Run, scripted};
-use crate::sim::geography::Route;
-use crate::sim::hub::{Endpoint, LinkTiming};
-use crate::sim::runtime::SimRuntime;
-use crate::sim::timer::SimInstant;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Time in which the nodes measure their links and move the leaders.

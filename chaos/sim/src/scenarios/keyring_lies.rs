@@ -20,15 +20,15 @@ use unibus_proto::v1::{
     ReadRosterResponse, RoomPolicy, RoomRef, RoomRole, RosterEntry, RosterEvent, RosterOp, SealedBody, Signed,
     StoredKeyring, UserRole, room_ref,
 };
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
 
 use super::lies::invent_roster;
 use super::run_lies;
 use crate::clients::keyrings::create_encrypted;
-use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::liar::Liar;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::liar::Liar;
-use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a node's lies about keyrings are detected";
 const LIE: &str = "keyring-lie-found-out";

@@ -17,15 +17,15 @@ use unibus_proto::v1::{
     GetRoomResponse, Header, KeyBackup, ListRestoresResponse, OneTimeKey, ReadBackupResponse, ReadRosterResponse,
     RestoreNotice, Room, RoomPolicy, RoomRole, RosterEntry, RosterEvent, RosterOp, Signed, UserRole,
 };
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
 
 use super::keyring_lies::Failure;
 use super::scene::with_letters;
 use super::{signing_lies, state_lies};
-use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::liar::Liar;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::liar::Liar;
-use crate::sim::random::Random;
 
 const INVARIANT: &str = "P7 a node's lies are detected";
 

@@ -26,16 +26,16 @@ use unibus_client::Client;
 use unibus_proto::id::{GroupId, NodeId, RequestId, RoomId};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeState, ReplaceNodeRequest};
+use unibus_sim_node::cluster::Cluster;
+use unibus_sim_node::history::Outcome;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::hub::LinkTiming;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use crate::history::Outcome;
-use crate::invariants::Violation;
-use crate::plan::Plan;
-use crate::run::cluster::Cluster;
 use crate::run::{Report, Run, locked, scripted, simulate};
-use crate::sim::env::SimEnv;
-use crate::sim::hub::LinkTiming;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// Longest wait for a step. A replacement takes a few seconds, an election after a crash one.
 const PATIENCE: Duration = Duration::from_secs(60);

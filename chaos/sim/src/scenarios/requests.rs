@@ -19,13 +19,13 @@ use unibus_proto::code::Outcome;
 use unibus_proto::id::RequestId;
 use unibus_proto::request::{BUSY, DEFERRAL_MAX, DIRECT, REQUEST, TO};
 use unibus_proto::v1::RoomPolicy;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::hub::{Endpoint, LinkTiming};
+use unibus_sim_node::sim::runtime::SimRuntime;
 
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::executor::Domain;
-use crate::sim::hub::{Endpoint, LinkTiming};
-use crate::sim::runtime::SimRuntime;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Run times of handlers, below and above the limit up to which a replier holds direct questions.

@@ -9,11 +9,11 @@ use unibus_client::{Client, Error, Item, RoomSettings, Start, SubscribeOptions};
 use unibus_host::files::Identity;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
 
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Run, locked};
-use crate::sim::random::Random;
 
 /// Longer than the interval at which publishers look for key requests.
 pub(super) const A_WHILE: Duration = Duration::from_secs(11);

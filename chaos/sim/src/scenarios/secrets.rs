@@ -12,10 +12,10 @@ use unibus_client::{Client, Error, Item, Received, Start, SubscribeOptions, Subs
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
 
 use crate::clients::keyrings::create_encrypted;
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Report, Run, locked, scripted};
 
 const INVARIANT: &str = "P7 members read what is meant for them";

@@ -10,14 +10,14 @@ use unibus_client::internal::open_sealed;
 use unibus_client::{Error, Platform};
 use unibus_host::files::Identity;
 use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
 use crate::clients::stolen;
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Report, Run, scripted};
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 const INVARIANT: &str = "P7 keys that were set back are not used, and none is given twice";
 

@@ -11,13 +11,13 @@ use unibus_client::e2e::Sealer;
 use unibus_client::internal::{on_warning, open_sealed};
 use unibus_client::{Error, Platform};
 use unibus_host::warning::WarningCode;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::scene::{A_WHILE, ALICE, BOB, CAROL, Read, Scene};
-use crate::invariants::Violation;
-use crate::plan::Plan;
 use crate::run::{Report, Run, scripted};
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 const INVARIANT: &str = "P7 the programs of a device neither block each other nor lose keys";
 const PROGRAMS: usize = 6;

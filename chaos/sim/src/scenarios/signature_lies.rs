@@ -17,14 +17,14 @@ use unibus_proto::v1::{
     Acceptance, GetInvitationResponse, GetRoomResponse, Header, MessageSignature, ReadRosterResponse, RoomPolicy,
     RoomRole, RosterEntry, RosterEvent, Signed,
 };
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::plan::Plan;
 
 use super::keyring_lies::{Failure, Played, diskless, newest, say, sign_up, somebody, subject, text};
 use super::lies::invent_roster;
 use crate::clients::keyrings::create_encrypted;
-use crate::invariants::Violation;
-use crate::plan::Plan;
+use crate::liar::Liar;
 use crate::run::{Report, Run, locked, scripted};
-use crate::sim::liar::Liar;
 
 const INVARIANT: &str = "P20, P21 a node's lies about signed rooms and invitations are detected";
 const STORED: RoomPolicy =

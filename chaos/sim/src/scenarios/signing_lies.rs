@@ -12,7 +12,7 @@ use unibus_proto::v1::{
 };
 
 use super::keyring_lies::Failure;
-use crate::sim::liar::Liar;
+use crate::liar::Liar;
 
 /// Plays the lies to `alice`, whose programs keep their keys in `dir`. `bob` is another user of the cluster.
 pub(super) async fn play(liar: &Liar, alice: &Client, bob: &Handle, dir: &Path) -> Result<(), Failure> {

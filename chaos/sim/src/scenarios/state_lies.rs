@@ -21,12 +21,12 @@ use unibus_proto::v1::{
     GetRoomResponse, GetStateResponse, Header, ListStateResponse, MissingWraps, PutKeyringRequest, RoomPolicy, RoomRef,
     RoomRole, SealedBody, StateContent, StateEntry, StateTerms, StoredKeyring, WatchStateResponse, room_ref,
 };
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::keyring_lies::{Failure, Played, diskless, newest, say, sign_up, subject, text};
 use crate::clients::keyrings::create_encrypted;
+use crate::liar::Liar;
 use crate::run::{Run, locked};
-use crate::sim::liar::Liar;
-use crate::sim::runtime::SimRuntime;
 
 const HOUR_MS: u64 = 3_600_000;
 const PERIOD: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use unibus_sim::history::{History, Hit};
-use unibus_sim::plan::script::{CLOCK_WRONG_BY, Kind};
+use unibus_sim_node::history::{History, Hit};
+use unibus_sim_node::plan::script::{CLOCK_WRONG_BY, Kind};
 
 use crate::real::fault::Deed;
 use crate::real::stage::Stage;
@@ -174,8 +174,8 @@ fn sent_and_acked(history: &History, within: Range<u64>) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use unibus_sim::history::testing::publish;
-    use unibus_sim::history::{Outcome, Publish};
+    use unibus_sim_node::history::testing::publish;
+    use unibus_sim_node::history::{Outcome, Publish};
 
     #[test]
     fn only_what_was_sent_without_a_majority_counts_against_it() {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_proto::id::GroupId;
 use unibus_proto::v1::NodeState;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;

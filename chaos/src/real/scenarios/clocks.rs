@@ -10,7 +10,7 @@ use unibus_client::{Client, Consumer, Start};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{ConsumerSettings, RoomRetention};
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::floor::FloorConfig;
 use crate::real::gap;

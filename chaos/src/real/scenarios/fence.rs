@@ -13,9 +13,9 @@ use unibus_proto::id::GroupId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::UserRole;
 use unibus_sim::clients::fence::Access;
-use unibus_sim::history::record::Recorder;
-use unibus_sim::invariants::Violation;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::random::Random;
 
 use crate::real::floor::{FloorConfig, identity};
 use crate::real::load::LoadConfig;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;

@@ -14,9 +14,9 @@ use tokio::task::JoinSet;
 use unibus_client::Client;
 use unibus_proto::id::GroupId;
 use unibus_sim::clients::registers::{Owned, READERS, Registry};
-use unibus_sim::history::registers::Kind;
-use unibus_sim::invariants::{Violation, registers};
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::registers::Kind;
+use unibus_sim_node::invariants::{Violation, registers};
+use unibus_sim_node::sim::random::Random;
 
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use unibus_raft_store::file_hash::BLOCK_BYTES;
 use unibus_raft_store::wal::frame::{Record, decode_head, payload_offset};
-use unibus_sim::invariants::Violation;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::random::Random;
 
 use crate::real::fault::Deed;
 use crate::real::floor::FloorConfig;

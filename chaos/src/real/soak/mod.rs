@@ -8,9 +8,9 @@ mod vitals;
 use std::time::{Duration, Instant};
 
 use unibus_proto::v1::{RoomPolicy, RoomRetention};
-use unibus_sim::history::History;
-use unibus_sim::plan::script::Kind;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::history::History;
+use unibus_sim_node::plan::script::Kind;
+use unibus_sim_node::sim::random::Random;
 
 use super::floor::FloorConfig;
 use super::latency::Latency;

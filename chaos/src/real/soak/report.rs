@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use super::vitals::{Vitals, later, median, slope};
 use crate::real::latency::Latency;

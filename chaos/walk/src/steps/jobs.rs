@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use unibus_client::{ConsumerSetup, Job, JobError, Message, Start};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
-use unibus_sim::sim::runtime::Handle;
+use unibus_sim_node::sim::runtime::Handle;
 
 use super::rooms::settings;
 use crate::model::KEY_HEADER;

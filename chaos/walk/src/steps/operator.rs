@@ -7,9 +7,10 @@ use unibus_client::Platform;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, Right, UserRole, UserStatus};
-use unibus_sim::backups::{self, Saved};
-use unibus_sim::plan::healing::SILENCE_MS;
-use unibus_sim::sim::grpc::authority_signature;
+use unibus_sim::backups;
+use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::plan::healing::SILENCE_MS;
+use unibus_sim_node::sim::grpc::authority_signature;
 
 use super::consumers::all_rooms;
 use super::theft::is_of_theft;

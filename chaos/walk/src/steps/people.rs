@@ -11,7 +11,7 @@ use unibus_proto::id::{Handle, NodeId, RequestId};
 use unibus_proto::principal::Principal;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{AddUserRequest, DeviceKind, GetDeviceListResponse, Right, RoomRole, UserRole};
-use unibus_sim::run::cluster::client_address;
+use unibus_sim_node::cluster::client_address;
 
 use super::consumers::all_rooms;
 use crate::coverage::api;

@@ -10,9 +10,9 @@ use unibus_proto::position::Sequence;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Right, RoomRole};
-use unibus_sim::sim::executor::Domain;
-use unibus_sim::sim::hub::Endpoint;
-use unibus_sim::sim::runtime::Handle;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::runtime::Handle;
 
 use super::read::CATCH_UP_TIMEOUT;
 use super::rooms::settings;

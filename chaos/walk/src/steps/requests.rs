@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use unibus_client::{Error, ErrorCode, Reply, Request, RoomSettings};
 use unibus_proto::code::Outcome;
 use unibus_proto::v1::{RoomPolicy, RoomRole};
-use unibus_sim::sim::runtime::Handle;
+use unibus_sim_node::sim::runtime::Handle;
 
 use crate::coverage::api;
 use crate::route::User;

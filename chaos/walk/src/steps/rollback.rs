@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use unibus_client::state::{Change, Watch};
 use unibus_client::{ErrorCode, Message, Messages, PageStart, Position, Received};
-use unibus_sim::sim::hub::Endpoint;
+use unibus_sim_node::sim::hub::Endpoint;
 
 use super::rooms::settings;
 use crate::route::{DiskCopy, Keeping, Protection, User};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use unibus_client::{PurgeBefore, Start};
 use unibus_proto::limits::{FILE_PART_BYTES, UPLOAD_IDLE_MAX};
-use unibus_sim::sim::runtime::Handle;
+use unibus_sim_node::sim::runtime::Handle;
 
 use super::jobs::DELETION_LAG;
 use super::rooms::settings;

@@ -10,8 +10,8 @@ use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
 use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse, RunPlace, SealedBody};
-use unibus_sim::sim::hub::Endpoint;
-use unibus_sim::sim::random::{Random, hash_bytes, mix};
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::random::{Random, hash_bytes, mix};
 
 use super::schema::{Field, Rpc, Value, edit, split, visit};
 use crate::route::{Lie, Place, Tactic, User};

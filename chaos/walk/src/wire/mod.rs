@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tower::Service;
 use unibus_client::{BoxError, Connection, Platform};
 use unibus_proto::progress;
-use unibus_sim::sim::grpc::{SimChannel, SimPlatform};
+use unibus_sim::platform::{SimChannel, SimPlatform};
 
 use self::liar::{Forgery, Liar};
 use self::schema::{Rpc, SCHEMA};

@@ -17,7 +17,7 @@ use unibus_client::RoomSettings;
 use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp, UserCertificate};
-use unibus_sim::sim::random::hash_bytes;
+use unibus_sim_node::sim::random::hash_bytes;
 
 use crate::model::Number;
 use crate::route::Place;

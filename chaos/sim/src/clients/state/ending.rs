@@ -12,15 +12,15 @@ use unibus_proto::id::NodeId;
 use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, SCHEDULE_HEADER};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{StateEntry, Timetable};
+use unibus_sim_node::history::state::{Change, End, Firing, Timing, Watch, Watched};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::timer::SimInstant;
 
 use super::schedules::HEARTBEAT;
 use super::watches::{KINDS, watched};
 use super::{ENCRYPTED, PLAINTEXT, RETRY, Running, Site, Terms, stuck};
-use crate::history::state::{Change, End, Firing, Timing, Watch, Watched};
-use crate::invariants::Violation;
 use crate::run::{Run, locked};
-use crate::sim::runtime::SimRuntime;
-use crate::sim::timer::SimInstant;
 
 /// Time within which a healed cluster must handle a deadline. Most clocks may be a minute behind, or may have been a
 /// minute ahead.

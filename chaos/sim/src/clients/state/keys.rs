@@ -6,12 +6,12 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime;
 use unibus_client::state::StateKind;
 use unibus_proto::v1::RoomRole;
+use unibus_sim_node::history::state::{Answer, KEYS, Timing};
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{Program, Site, Terms, open, version_of};
-use crate::history::state::{Answer, KEYS, Timing};
-use crate::sim::hub::Endpoint;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// The keys that never expire.
 pub(super) const LASTING: [&str; 2] = ["key/a", "key/b"];

@@ -5,13 +5,13 @@ use std::time::Duration;
 use futures::future::{Either, select};
 use openraft_rt::AsyncRuntime;
 use unibus_client::state::Lock;
+use unibus_sim_node::history::state::Hold;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::ending::PATIENCE;
 use super::{FIRST_CLIENT, Program, RETRY, Site, Terms};
-use crate::history::state::Hold;
-use crate::sim::grpc::SimPlatform;
-use crate::sim::hub::Endpoint;
-use crate::sim::runtime::SimRuntime;
+use crate::platform::SimPlatform;
 
 const BUSY: &str = "lock/busy";
 const ABANDONED: &str = "lock/abandoned";

@@ -22,16 +22,16 @@ use unibus_proto::code::Outcome as Happened;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
+use unibus_sim_node::history::state::{Action, Answer, Call, Room, SCHEDULES, Timing, Version};
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::executor::Domain;
+use unibus_sim_node::sim::hub::Endpoint;
+use unibus_sim_node::sim::join::SimJoinHandle;
+use unibus_sim_node::sim::random::Random;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::keyrings::create_encrypted;
-use crate::history::state::{Action, Answer, Call, Room, SCHEDULES, Timing, Version};
-use crate::invariants::Violation;
 use crate::run::{Run, liveness};
-use crate::sim::executor::Domain;
-use crate::sim::hub::Endpoint;
-use crate::sim::join::SimJoinHandle;
-use crate::sim::random::Random;
-use crate::sim::runtime::SimRuntime;
 
 /// The first client number of this module, above those of all other clients.
 const FIRST_CLIENT: u64 = 3_000;

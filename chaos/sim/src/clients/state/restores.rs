@@ -8,16 +8,16 @@ use unibus_client::state::{Change, Fence, Lock, StateError, StateKind, Watch};
 use unibus_proto::limits::LOCK_TTL_MAX;
 use unibus_proto::v1::RoomPolicy;
 use unibus_raft_store::env::Clock;
+use unibus_sim_node::cluster::Cluster;
+use unibus_sim_node::history::record::Recorder;
+use unibus_sim_node::history::state::{Call, Restore};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::keys::LASTING;
 use super::{ENCRYPTED, PLAINTEXT, Program, SimClient, open, users, version_of};
 use crate::clients::keyrings::create_encrypted;
-use crate::history::record::Recorder;
-use crate::history::state::{Call, Restore};
 use crate::run::Run;
-use crate::run::cluster::Cluster;
-use crate::sim::clock::SimClock;
-use crate::sim::runtime::SimRuntime;
 
 const KEY: &str = "key/outlives";
 /// Longest wait for an item of a watch, and for a lock.

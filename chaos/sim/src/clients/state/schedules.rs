@@ -2,11 +2,11 @@
 
 use openraft_rt::AsyncRuntime;
 use unibus_raft_store::env::Clock;
+use unibus_sim_node::history::state::{Answer, Timing};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{RETRY, Site, Terms};
-use crate::history::state::{Answer, Timing};
-use crate::sim::clock::SimClock;
-use crate::sim::runtime::SimRuntime;
 
 /// The schedule that is only ever put again as it is.
 pub(super) const HEARTBEAT: &str = "schedule/heartbeat";

@@ -7,11 +7,11 @@ use openraft_rt::AsyncRuntime;
 use unibus_client::state::{Change, Snapshot, StateKind};
 use unibus_client::{Item, Start, SubscribeOptions};
 use unibus_raft_store::env::Clock;
+use unibus_sim_node::history::state::{KEYS, LOCKS, SCHEDULES, Watch, Watched};
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::{RETRY, Site, version_of};
-use crate::history::state::{KEYS, LOCKS, SCHEDULES, Watch, Watched};
-use crate::sim::clock::SimClock;
-use crate::sim::runtime::SimRuntime;
 
 /// The kinds of entries, with the beginnings of their names.
 pub(super) const KINDS: [(StateKind, &str); 3] =

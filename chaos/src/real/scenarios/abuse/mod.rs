@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::floor::FloorConfig;
 use crate::real::load::LoadConfig;

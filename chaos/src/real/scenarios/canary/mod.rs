@@ -16,8 +16,8 @@ use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, Subsc
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 use unibus_sim::clients::backups;
-use unibus_sim::invariants::Violation;
-use unibus_sim::sim::random::Random;
+use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::random::Random;
 
 use super::canary::search::{Found, Search};
 use crate::real::fault::Deed;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use unibus_client::{Client, ClientEvent, Error, ErrorCode, Publisher};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::SubjectFilter;
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::floor::FloorConfig;
 use crate::real::gap;

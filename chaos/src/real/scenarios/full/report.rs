@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_sim::invariants::Violation;
+use unibus_sim_node::invariants::Violation;
 
 use crate::real::stage::Compared;
 

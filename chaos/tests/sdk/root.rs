@@ -13,11 +13,12 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::Listeners;
-use unibus_sim::sim::liar::Liar;
+use unibus_sim::liar::Liar;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::grpc::Listeners;
 
 use crate::cluster::{Cluster, add_user, identity};
+use crate::serve;
 use crate::simulation::simulate;
 
 const ADDRESS: &str = "client1:1";
@@ -52,7 +53,7 @@ impl Team {
     async fn start() -> Self {
         let cluster = Cluster::start(1).await;
         let listeners = Listeners::default();
-        let liar = Liar::new(cluster.hosts.serve(&cluster.nodes[0], ADDRESS, &listeners));
+        let liar = Liar::new(serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &listeners));
         let alice = identity("alice");
         cluster.service(1).add_user(&Caller::Local, add_user(&alice, UserRole::Admin)).await.unwrap();
         let admin = program(&liar, with_root(alice));

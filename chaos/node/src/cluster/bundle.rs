@@ -27,7 +27,7 @@ impl Cluster {
     }
 
     /// True if nodes run from a bundle that names the first admin.
-    pub(crate) fn has_first_admin(&self) -> bool {
+    pub fn has_first_admin(&self) -> bool {
         self.lock().provisions.as_ref().is_some_and(|provisions| provisions.admin.is_some())
     }
 

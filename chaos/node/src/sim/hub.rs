@@ -114,7 +114,7 @@ impl Hub {
     }
 
     /// The routes between the nodes.
-    pub(crate) fn geography(&self) -> MutexGuard<'_, Geography> {
+    pub fn geography(&self) -> MutexGuard<'_, Geography> {
         self.geography.lock()
     }
 

@@ -7,6 +7,7 @@ mod geography;
 pub mod healing;
 mod old_copies;
 mod resumed;
+pub mod rooms;
 pub mod script;
 
 use serde::{Deserialize, Serialize};

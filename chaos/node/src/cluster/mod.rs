@@ -34,6 +34,8 @@ mod clocks;
 mod look;
 mod successor;
 
+pub use successor::Saved;
+
 const DATA_DIR: &str = "/data";
 
 /// A node's running process.

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use unibus_client::Item;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{Delivery, Signed, delivery};
@@ -196,11 +195,9 @@ impl Recorder {
         self.history().registers.reads.push(read);
     }
 
-    /// Records an item that a reader received.
-    pub fn read(&self, reader: usize, item: &Item) {
-        if let Some((room, entry)) = of_item(item) {
-            self.history().readers[reader].rooms.entry(room).or_default().push(entry);
-        }
+    /// Records an entry that a reader received.
+    pub fn read(&self, reader: usize, room: RoomId, entry: Entry) {
+        self.history().readers[reader].rooms.entry(room).or_default().push(entry);
     }
 }
 
@@ -210,21 +207,10 @@ impl Default for Recorder {
     }
 }
 
-fn roster_entry(sequence: u64, event: Option<&Signed>) -> Entry {
+/// The entry of a roster event.
+pub fn roster_entry(sequence: u64, event: Option<&Signed>) -> Entry {
     let hash = event.map_or(0, |event| hash_bytes(&event.payload));
     Entry { sequence, id: EntryId::Roster(hash), body: hash }
-}
-
-/// The entry that a reader received, if the item is one.
-pub fn of_item(item: &Item) -> Option<(RoomId, Entry)> {
-    match item {
-        Item::Message(message) => {
-            let id = EntryId::Message(message.producer, message.number);
-            Some((message.room_id, Entry { sequence: message.sequence.0, id, body: hash_bytes(&message.body) }))
-        }
-        Item::Roster(change) => Some((change.room_id, roster_entry(change.sequence.0, change.entry.event.as_ref()))),
-        Item::CaughtUp => None,
-    }
 }
 
 /// Decodes an entry as a replica stores it.

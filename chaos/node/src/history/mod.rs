@@ -143,7 +143,7 @@ pub struct History {
     /// Sequences whose acknowledgement was answered, with the time of the answer.
     pub work_done: Vec<(u64, u64)>,
     /// Dead letters that never reached the worker that loses answers.
-    pub(crate) dead_unseen: BTreeSet<u64>,
+    pub dead_unseen: BTreeSet<u64>,
     /// Clients' writes and reads of everything but messages.
     pub registers: registers::Registers,
     /// Messages that expired by age, and the state of the clocks.
@@ -151,7 +151,7 @@ pub struct History {
     /// Directories that were set back to older copies.
     pub old_copies: old_copies::OldCopies,
     /// The directories of all node ids.
-    pub(crate) healing: healing::Healing,
+    pub healing: healing::Healing,
     /// Rooms that were purged and removed.
     pub removals: removals::Removals,
     /// Messages that were erased, and their neighbours.

@@ -10,11 +10,11 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::{sleep, timeout};
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::Listeners;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{Cluster, add_user, identity};
-use crate::grants::{give, take};
+use crate::cluster::{Cluster, add_user, give, identity, take};
+use crate::serve;
 use crate::simulation::simulate;
 
 const ADDRESS: &str = "client1:1";
@@ -34,7 +34,7 @@ impl Site {
     async fn start(encrypt: bool) -> Self {
         let cluster = Cluster::start(1).await;
         let listeners = Listeners::default();
-        let platform = cluster.hosts.serve(&cluster.nodes[0], ADDRESS, &listeners);
+        let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &listeners);
         for name in ["alice", "bob"] {
             cluster.service(1).add_user(&Caller::Local, add_user(&identity(name), UserRole::Admin)).await.unwrap();
         }
@@ -65,7 +65,7 @@ impl Site {
     /// Ends all streams. A subscription reconnects only when it is read again.
     async fn restart(&mut self) {
         self.cluster.restart(1).await;
-        self.cluster.hosts.serve(&self.cluster.nodes[0], ADDRESS, &self.listeners);
+        serve(&self.cluster.hosts, &self.cluster.nodes[0], ADDRESS, &self.listeners);
         sleep::<SimEnv>(Duration::from_secs(5)).await;
     }
 }

@@ -1,35 +1,28 @@
-//! gRPC without sockets: [`SimPlatform`] gives the real SDK channels that lead, through the simulated
-//! network, into the routes of a node. The call runs as a task of the node, so it dies with it.
+//! gRPC without sockets: a [`Line`] leads from a client, through the simulated network, into the routes of a node. The
+//! call runs as a task of the node, so it dies with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, poll_fn};
 use http_body::{Body as _, Frame};
-use openraft_rt::{AsyncRuntime, Instant};
+use openraft_rt::AsyncRuntime;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{ConnectError, Status};
 use tower::Service;
 use unibus_broker_core::api::LocalCaller;
-use unibus_client::{BoxError, Platform};
 use unibus_proto::id::NodeId;
-use unibus_raft_store::env::{Clock, Rng};
 
-use super::clock::SimClock;
-use super::env::SimRng;
 use super::executor::Domain;
 use super::hub::{Endpoint, Hub};
 use super::net::connect;
 use super::pipe::{PipeRx, PipeTx, pipe};
 use super::runtime::{Handle, SimRuntime};
-use super::timer::SimInstant;
 
 /// Largest frame, as on real connections: a large message arrives piece by piece, which shows progress on a thin link.
 const FRAME_BYTES_MAX: usize = 16 << 10;
@@ -76,140 +69,54 @@ impl Listeners {
 }
 
 /// The answer to a call.
-pub(super) type Answer = Result<http::Response<Body>, BoxError>;
-
-/// Stands between a client and the nodes: it gets each call, and passes it on with [`SimChannel::send`].
-pub(super) type Interceptor = Arc<dyn Fn(SimChannel, http::Request<Body>) -> BoxFuture<'static, Answer> + Send + Sync>;
-
-/// The surroundings of one client.
-#[derive(Clone)]
-pub struct SimPlatform {
-    endpoint: Endpoint,
-    hub: Arc<Hub>,
-    listeners: Listeners,
-    clock: SimClock,
-    rng: SimRng,
-    local: bool,
-    interceptor: Option<Interceptor>,
-}
-
-impl SimPlatform {
-    /// The platform of client `number`.
-    pub fn new(seed: u64, number: u64, hub: Arc<Hub>, listeners: Listeners) -> Self {
-        let endpoint = Endpoint::client(number);
-        hub.start(endpoint);
-        let rng = SimRng::stream(seed, "client", number);
-        Self { endpoint, hub, listeners, clock: SimClock::default(), rng, local: false, interceptor: None }
-    }
-
-    /// The same platform through the nodes' local sockets.
-    pub fn local(mut self) -> Self {
-        self.local = true;
-        self
-    }
-
-    /// The same platform with another clock.
-    pub fn with_clock(self, clock: SimClock) -> Self {
-        Self { clock, ..self }
-    }
-
-    /// The same platform with all calls going through `interceptor`.
-    pub(super) fn intercepted(self, interceptor: Interceptor) -> Self {
-        Self { interceptor: Some(interceptor), ..self }
-    }
-
-    /// The same platform, counting in `frames` each frame that the client receives for a call such as "PublishStream".
-    pub(crate) fn counting(self, call: &'static str, frames: Arc<AtomicU64>) -> Self {
-        let intercept = move |channel: SimChannel, request: http::Request<Body>| -> BoxFuture<'static, Answer> {
-            let step = u64::from(request.uri().path().ends_with(call));
-            let frames = frames.clone();
-            let count = move |frame: Frame<Bytes>| {
-                frames.fetch_add(step, Ordering::Relaxed);
-                frame
-            };
-            Box::pin(async move {
-                let answer = channel.send(request).await;
-                answer.map(|response| response.map(|body| Body::new(http_body_util::BodyExt::map_frame(body, count))))
-            })
-        };
-        self.intercepted(Arc::new(intercept))
-    }
-
-    /// Address of the client in the network.
-    pub fn endpoint(&self) -> Endpoint {
-        self.endpoint
-    }
-
-    /// Returns a connection to `address`, which is opened by its first call.
-    pub fn channel(&self, address: &str) -> SimChannel {
-        SimChannel { platform: self.clone(), address: address.into(), connected: Arc::default() }
-    }
-}
-
-impl Platform for SimPlatform {
-    fn connection(&self, address: &str) -> unibus_client::Connection {
-        unibus_client::Connection::new(self.channel(address))
-    }
-
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        drop(SimRuntime::spawn(task));
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(SimRuntime::sleep(duration))
-    }
-
-    fn now(&self) -> Duration {
-        Duration::from_nanos(SimInstant::now().nanos())
-    }
-
-    fn wall_ms(&self) -> u64 {
-        self.clock.now_ms()
-    }
-
-    fn fill_random(&self, buffer: &mut [u8]) {
-        self.rng.fill(buffer);
-    }
-
-    fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
-        signature == authority_signature(message)
-    }
-}
+pub type Answer = Result<http::Response<Body>, tower::BoxError>;
 
 /// Stands in for a signature of the client authority: simulated connections have no certificates.
 pub fn authority_signature(message: &[u8]) -> Vec<u8> {
     unibus_proto::signed::sha256(message).to_vec()
 }
 
-/// A connection to an address.
+/// A client's connection to an address. Its first call opens it.
 #[derive(Clone)]
-pub struct SimChannel {
-    platform: SimPlatform,
+pub struct Line {
+    hub: Arc<Hub>,
+    listeners: Listeners,
+    client: Endpoint,
     address: Arc<str>,
+    is_local: bool,
     /// Life of the node to which the connection leads.
     connected: Arc<Mutex<Option<u64>>>,
 }
 
-impl SimChannel {
+impl Line {
+    /// The connection from `client` to `address`. If `is_local`, its calls arrive as on the node's local socket.
+    pub fn new(hub: Arc<Hub>, listeners: Listeners, client: Endpoint, address: &str, is_local: bool) -> Self {
+        Self { hub, listeners, client, address: address.into(), is_local, connected: Arc::default() }
+    }
+
     /// Carries a call to the node.
-    pub(super) async fn send(self, request: http::Request<Body>) -> Answer {
+    pub fn send(self, request: http::Request<Body>) -> BoxFuture<'static, Answer> {
+        Box::pin(self.carry(request))
+    }
+
+    async fn carry(self, request: http::Request<Body>) -> Answer {
         let refused = || ConnectError("connection refused".into());
-        let (hub, here) = (&self.platform.hub, self.platform.endpoint);
-        let there = self.platform.listeners.find(&self.address).map(|listener| Endpoint::node(listener.node));
+        let (hub, here) = (&self.hub, self.client);
+        let there = self.listeners.find(&self.address).map(|listener| Endpoint::node(listener.node));
         let there = there.ok_or_else(refused)?;
         let life = hub.life(there);
         let known = *self.connected.lock() == Some(life);
         if !known || !hub.is_up(there) {
             connect(hub, here, there).await.map_err(|why| ConnectError(why.into()))?;
         }
-        let listener = self.platform.listeners.find(&self.address).ok_or_else(refused)?;
+        let listener = self.listeners.find(&self.address).ok_or_else(refused)?;
         let routes = listener.routes.ok_or_else(refused)?;
         *self.connected.lock() = Some(hub.life(there));
         let (up, body) = pipe(hub, here, there);
         let (down, mut answer) = pipe(hub, there, here);
         let (mut head, sent) = request.into_parts();
-        self.platform.listeners.called.lock().extend(head.uri.path().rsplit('/').next().map(String::from));
-        if self.platform.local {
+        self.listeners.called.lock().extend(head.uri.path().rsplit('/').next().map(String::from));
+        if self.is_local {
             head.extensions.insert(LocalCaller);
         }
         drop(SimRuntime::spawn(pump(sent, up)));
@@ -219,23 +126,6 @@ impl SimChannel {
             Some(Ok(Part::Head(head))) => Ok(http::Response::from_parts(*head, Body::new(PipeBody(answer)))),
             Some(Ok(Part::Frame(_))) | None => Err(Status::unavailable("the node ended the call").into()),
             Some(Err(why)) => Err(Status::unavailable(why).into()),
-        }
-    }
-}
-
-impl Service<http::Request<Body>> for SimChannel {
-    type Response = http::Response<Body>;
-    type Error = BoxError;
-    type Future = BoxFuture<'static, Answer>;
-
-    fn poll_ready(&mut self, _context: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match &self.platform.interceptor {
-            Some(intercept) => intercept(self.clone(), request),
-            None => Box::pin(self.clone().send(request)),
         }
     }
 }

@@ -6,7 +6,7 @@ use unibus_proto::id::{DirectoryId, NodeId};
 
 /// The record of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Healing {
+pub struct Healing {
     /// The directories in which each id has voted or followed a leader.
     pub directories: BTreeMap<NodeId, BTreeSet<DirectoryId>>,
     /// The ids that became ready on their old disks after they were removed.

@@ -11,7 +11,6 @@ pub mod geography;
 pub mod grpc;
 pub mod hub;
 pub mod join;
-pub mod liar;
 pub mod net;
 pub mod node;
 mod pipe;

@@ -12,19 +12,21 @@ const LOCAL_TIME: Duration = Duration::from_secs(1);
 
 /// The record of a period without faults.
 #[derive(Debug, Default)]
-pub(crate) struct Period {
+pub struct Period {
     /// The longest round trip between two nodes.
     pub round_trip: Duration,
     /// The most elections that one replica took part in; hand-overs do not count.
     pub elections: usize,
     /// The number of replicas whose term changed.
     pub new_terms: usize,
+    /// The requests that were made in it.
     pub requests: Vec<Request>,
 }
 
 /// A request of that period.
 #[derive(Debug)]
-pub(crate) struct Request {
+pub struct Request {
+    /// What was asked, and of which node.
     pub name: String,
     /// The time until it succeeded; `None` if it failed.
     pub took: Option<Duration>,
@@ -33,7 +35,7 @@ pub(crate) struct Request {
 }
 
 /// Fails if a leader changed, or a request failed or took too long.
-pub(crate) fn check(period: &Period) -> Result<(), Violation> {
+pub fn check(period: &Period) -> Result<(), Violation> {
     let broken = |what| Err(Violation { invariant: INVARIANT, what });
     if period.elections + period.new_terms > 0 {
         return broken(format!(

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use super::Violation;
 use crate::history::History;
 
-pub(crate) const INVARIANT: &str = "I5 a consumer hands out each message until it is acknowledged";
+/// The name of the invariant.
+pub const INVARIANT: &str = "I5 a consumer hands out each message until it is acknowledged";
 
 /// Fails if a message was already done when a client asked and still got it, or is dead and reached no worker.
 pub fn check(history: &History) -> Result<(), Violation> {

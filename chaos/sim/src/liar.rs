@@ -8,8 +8,9 @@ use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
+use unibus_sim_node::sim::grpc::Answer;
 
-use super::grpc::{Answer, SimChannel, SimPlatform};
+use crate::platform::{SimChannel, SimPlatform};
 
 /// Length of the prefix of a gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;

@@ -21,7 +21,7 @@ pub mod removals;
 pub mod replicas_agree;
 pub mod restored;
 pub mod state;
-pub(crate) mod steady;
+pub mod steady;
 pub mod survivors;
 pub mod total_order;
 

@@ -1,25 +1,38 @@
 //! New nodes on which a cluster continues from a backup.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use unibus_broker_core::cluster::plan::Plan as Planned;
 use unibus_broker_core::cluster::restore::{self, Place};
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::v1::BackupRecord;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::store::restore::SavedSnapshot;
 
 use super::{Cluster, DATA_DIR, Inner, Slot, State, joining_key, plan_node};
-use crate::clients::backups::Saved;
 use crate::sim::env::{SimEnv, SimRng};
 use crate::sim::filesystem::Filesystem;
 use crate::sim::grpc::authority_signature;
 use crate::sim::net::SimNet;
 
 const BACKUP_DIR: &str = "/backup";
+
+/// A complete backup.
+#[derive(Clone, Debug)]
+pub struct Saved {
+    /// Time of the client's call. Everything that was answered before is in the backup.
+    pub began: u64,
+    /// Its record.
+    pub record: BackupRecord,
+    /// The files that the record lists.
+    pub files: BTreeMap<FileSum, Bytes>,
+}
 
 fn place_of(sum: FileSum) -> PathBuf {
     Path::new(BACKUP_DIR).join(hex::encode(sum.hash))

@@ -11,12 +11,14 @@ use unibus_proto::id::NodeId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{RoomPolicy, RoomRole, RosterEvent, UserRole, WriteStateRequest};
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::clock::SimClock;
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::{Listeners, SimPlatform};
-use unibus_sim::sim::liar::Liar;
+use unibus_sim::liar::Liar;
+use unibus_sim::platform::SimPlatform;
+use unibus_sim_node::sim::clock::SimClock;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::grpc::Listeners;
 
 use crate::cluster::{CLUSTER, Cluster, add_user, identity};
+use crate::serve;
 use crate::simulation::{now_ms, simulate};
 
 const ADDRESS: &str = "client1:1";
@@ -51,7 +53,7 @@ impl Site {
         // A new cluster needs a moment until it has all features.
         sleep::<SimEnv>(Duration::from_secs(2)).await;
         cluster.hosts.clock(NodeId(1)).set_error(node_error_ms);
-        let platform = cluster.hosts.serve(&cluster.nodes[0], ADDRESS, &Listeners::default());
+        let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
         cluster.service(1).add_user(&Caller::Local, add_user(&identity("alice"), UserRole::Admin)).await.unwrap();
 
         let alices_clock = SimClock::new(own_error_ms);

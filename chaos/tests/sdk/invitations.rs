@@ -13,10 +13,12 @@ use unibus_proto::v1::{
     ListInvitationsRequest, ReinstateUserRequest, RevokeUserRequest, Room, RoomPolicy, RoomRole, UserRole,
 };
 use unibus_raft_store::env::sleep;
-use unibus_sim::sim::env::SimEnv;
-use unibus_sim::sim::grpc::{Listeners, SimPlatform};
+use unibus_sim::platform::SimPlatform;
+use unibus_sim_node::sim::env::SimEnv;
+use unibus_sim_node::sim::grpc::Listeners;
 
 use crate::cluster::{CLUSTER, Cluster, add_user, eventually, id_of, identity, shard_of, unique};
+use crate::serve;
 use crate::simulation::simulate;
 
 const ADDRESS: &str = "client1:1";
@@ -47,7 +49,7 @@ impl Site {
         let cluster = Cluster::start(1).await;
         // A new cluster needs a moment until it has all features.
         sleep::<SimEnv>(Duration::from_secs(5)).await;
-        let platform = cluster.hosts.serve(&cluster.nodes[0], ADDRESS, &Listeners::default());
+        let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
         for admin in ["alice", "ann"] {
             cluster.service(1).add_user(&Caller::Local, add_user(&identity(admin), UserRole::Admin)).await.unwrap();
         }

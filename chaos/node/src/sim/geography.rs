@@ -17,7 +17,6 @@ const RESEND_ROUND_TRIPS: u32 = 2;
 
 /// The path between two nodes, the same in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Route {
     /// The ids of the two nodes.
     pub between: (u64, u64),
@@ -48,13 +47,13 @@ impl Line {
 }
 
 /// The routes of a cluster. Nodes without one share a local network.
-pub(crate) struct Geography {
+pub struct Geography {
     lines: BTreeMap<(NodeId, NodeId), Line>,
     random: Random,
 }
 
 impl Geography {
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self { lines: BTreeMap::new(), random: Random::stream(seed, "geography", 0) }
     }
 
@@ -69,6 +68,7 @@ impl Geography {
         }
     }
 
+    /// All routes that have been laid.
     pub fn routes(&self) -> Vec<Route> {
         self.lines.values().map(|line| line.route).collect()
     }
