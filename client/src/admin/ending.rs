@@ -264,9 +264,9 @@ impl Client {
             let rights = weakened.get(&KeyId::of(&room.fingerprint)).and_then(Option::as_ref);
             let is_by_live_device = !weakened.contains_key(&room.device);
             let covers = rights.is_some_and(|rights| !room.is_entitled || rights.may_create(&room.subject));
-            covers && is_by_live_device && !room.has_own_certificate
+            covers && is_by_live_device && !room.standing.has_own_certificate
         };
-        Ok(found.into_iter().flatten().filter(|room| room.is_certified && !stays_covered(room)).collect())
+        Ok(found.into_iter().flatten().filter(|room| room.standing.is_certified && !stays_covered(room)).collect())
     }
 
     pub(crate) async fn list_key_uses(&self, ids: &[KeyId], of_rooms: bool) -> Result<v1::ListKeyUsesResponse, Error> {

@@ -22,7 +22,6 @@ mod state;
 pub use crate::error::refusal::{Outlook, Refusal};
 pub use crate::key_store::KeyStore;
 pub use crate::message::ack::AckFuture;
-pub use crate::trust::acquaintance::{Acquaintance, ReplacedKey};
 pub use crate::trust::file::Trust;
 pub use crate::trust::invitations::{InvitationTerms, Joined};
 pub(crate) use crate::trust::readers::SignedChange;
@@ -43,6 +42,8 @@ pub use sealer::Sealer;
 pub(crate) use sealer::room::RoomSealer;
 pub(crate) use state::bases::{HighestBases, ValueRank};
 pub(crate) use state::entries::StateSealer;
+pub use unibus_trust::Acquaintance;
+pub use unibus_trust::ReplacedKey;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -13,9 +13,10 @@ use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 use unibus_proto::code::{GrpcCode, Outcome, Retry};
 use unibus_proto::id::NodeId;
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::reason::{METADATA_KEY, Reasons};
 use unibus_proto::v1;
-use unibus_trust::RosterError;
+use unibus_trust::{DevicesError, RosterError};
 
 pub use unibus_proto::code::ErrorCode;
 
@@ -223,6 +224,16 @@ impl std::error::Error for Error {}
 impl From<RosterError> for Error {
     fn from(error: RosterError) -> Self {
         Self::new(ErrorCode::Corrupt, error.to_string())
+    }
+}
+
+impl From<DevicesError> for Error {
+    fn from(error: DevicesError) -> Self {
+        let message = format!(
+            "{error}. Either {NODE_LIES} (it is faulty or compromised), or the cluster has lost data, for example in \
+             a restore from a backup; nothing was sent"
+        );
+        Self::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
     }
 }
 

@@ -10,7 +10,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolicy, RosterEvent};
-use unibus_trust::{CertificateError, Certified, is_void, mutants, signer_ids, verify_certificates, verify_create};
+use unibus_trust::{Certified, CreatorStanding, is_void, signer_ids, verify_create, verify_unended_certificates};
 
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;
@@ -47,15 +47,10 @@ pub struct RoomCreation {
     pub(crate) room: RoomId,
     /// SHA-256 of the creation event.
     pub hash: [u8; 32],
-    /// True if the room or its creator's key has any certificate, even one without the right to create this subject.
-    pub(crate) is_certified: bool,
-    /// True if an admin has certified the room itself.
-    pub(crate) has_own_certificate: bool,
+    /// What certificates and the ends of keys say about the creation.
+    pub(crate) standing: CreatorStanding,
     /// The device that signed the creation.
     pub(crate) device: KeyId,
-    /// True if the creator's key or device has ended, and the room has no certificate of its own. A thief may then have
-    /// signed the creation afterwards.
-    pub(crate) has_ended_signer: bool,
 }
 
 impl RoomCreation {
@@ -191,35 +186,27 @@ impl Client {
         let hash = signed.payload_hash();
         let GetCertificatesResponse { paths, root, .. } = answer.creator.unwrap_or_default();
         self.notice_key_ends(root.map_or(0, |root| root.key_ends)).await;
-        let is_for_room = first_certificate(&paths).is_some_and(|first| first.key_fingerprint == hash[..]);
-        let key = if is_for_room { hash } else { creation.fingerprint };
+        let key = CreatorStanding::certified_hash(&creation, &paths);
         let certified = match ended {
             Some(ended) => self.verify_paths_under(key, &paths, ended)?,
             None => self.verify_certificate_paths(key, &paths).await?,
         };
-        let certified = certified.filter(|certified| certified.user == creation.creator);
 
-        let [user_key, device] = signer_ids(&signer);
         let has_ended = |id| ended.map_or_else(|| self.has_ended(id), |ended| ended.has_ended(id));
-        let has_own_certificate = is_for_room && certified.is_some();
-        let has_ended_signer = !has_own_certificate
-            && (has_ended(device) || (has_ended(user_key) && certified.is_none()))
-            && !mutants::is(mutants::ENDED_KEY_CERTIFIES);
-        let certified = certified.filter(|_| !has_ended_signer);
+        let standing = CreatorStanding::judge(&creation, key, certified, has_ended);
+        let [_, device] = signer_ids(&signer);
         Ok(RoomCreation {
             creator: creation.creator,
             fingerprint: creation.fingerprint,
             policy: creation.policy,
             created_ms: event.created_ms,
-            is_entitled: certified.as_ref().is_some_and(|certified| certified.may_create(subject)),
+            is_entitled: standing.is_entitled,
             is_private: event.spare_admin == Some(false),
             subject: subject.clone(),
             room: creation.room,
             hash,
-            is_certified: certified.is_some(),
-            has_own_certificate,
+            standing,
             device,
-            has_ended_signer,
         })
     }
 
@@ -263,13 +250,8 @@ impl Client {
         ended: &EndedKeys,
     ) -> Result<Option<Certified>, Error> {
         let Some(root) = self.root() else { return Ok(None) };
-        let mut paths = paths.to_vec();
-        paths.retain(|path| !is_void(path, |id| ended.get(id)) || mutants::is(mutants::ENDED_KEY_CERTIFIES));
-        match verify_certificates(self.cluster_id(), &root.0, &key, &paths) {
-            Ok(certified) => Ok(Some(certified)),
-            Err(CertificateError::Missing) => Ok(None),
-            Err(why) => Err(node_lie_error(format!("certificates of the key {}: {why}", hex::encode(key)))),
-        }
+        verify_unended_certificates(self.cluster_id(), &root.0, &key, paths, ended)
+            .map_err(|why| node_lie_error(format!("certificates of the key {}: {why}", hex::encode(key))))
     }
 }
 

@@ -3,18 +3,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use ed25519_dalek::VerifyingKey;
-use unibus_proto::ended::KeyId;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
-use unibus_proto::signed::{sha256, stand_in_device};
-use unibus_proto::v1::{
-    AudienceMember, DeviceBundle, GetAudienceRequest, GetAudienceResponse, KeyringTerms, RoomInvitationProof,
-};
-use unibus_trust::{Roster, mutants};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{AudienceMember, GetAudienceRequest, GetAudienceResponse, KeyringTerms};
+use unibus_trust::{Acquaintance, ReaderKey, ReplacedKey, ReportedMember, VerifiedDevices};
 
-use super::acquaintance::{Acquaintance, ReaderKey, ReplacedKey, VerifiedDevices};
-use super::recipients::ReportedMember;
+use super::acquaintance::list_pinned_users;
 use super::rooms::VerifiedRooms;
 use super::verifier::Verifier;
 use crate::{Error, ErrorCode, RoomKey};
@@ -41,25 +36,6 @@ pub(crate) struct Audience {
     pub known_end_changes: u64,
 }
 
-/// Returns the key of an invitation as a reader, if the invitation is still open and the device that signed it is among
-/// `members`.
-fn reader_key_of_invitation(
-    roster: &Roster,
-    members: &[ReaderKey],
-    proof: &RoomInvitationProof,
-    now_ms: u64,
-) -> Option<ReaderKey> {
-    let invitation = roster.open_invitation(proof, now_ms)?;
-    let signer: DeviceBundle = proof.bundle.as_ref()?.decode_unverified().ok()?;
-    members.iter().find(|it| it.user.as_str() == invitation.actor_user && signer.device_id == it.device.0[..])?;
-    Some(ReaderKey {
-        user: invitation.user.parse().ok()?,
-        device: stand_in_device(&invitation.invitation_key),
-        key: VerifyingKey::try_from(&invitation.invitation_key[..]).ok()?.to_montgomery().to_bytes(),
-        expires_ms: invitation.expires_ms,
-    })
-}
-
 impl Verifier {
     /// Updates a room's roster in `rooms`, verifies the devices of its members, and returns them as the room's
     /// audience.
@@ -67,7 +43,7 @@ impl Verifier {
         for _ in 0..AUDIENCE_READ_ATTEMPTS_MAX {
             // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
             // must not make the nodes' answer look outdated.
-            let met = self.read(Acquaintance::list_pinned_users).await?;
+            let met = self.read(list_pinned_users).await?;
             let known = self.load_user_pins(&met).await?;
             let Some(mut answer) = self.fetch_audience(rooms, room).await? else { continue };
             self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await;
@@ -141,11 +117,9 @@ impl Verifier {
         let roster = &rooms[room];
         let now_ms = self.client.core.platform.wall_ms();
         let proofs = answer.invitations.iter().take(INVITEES_MAX);
+        let has_ended = |id| self.client.has_ended(id);
         let mut invitees: Vec<_> =
-            proofs.filter_map(|proof| reader_key_of_invitation(roster, &readers, proof, now_ms)).collect();
-        // The stand-in for an invitation's device has the id of the invitation's key.
-        invitees
-            .retain(|invitee| !self.client.has_ended(KeyId(invitee.device.0)) || mutants::is(mutants::ENDED_KEY_READS));
+            proofs.filter_map(|proof| ReaderKey::of_invitation(roster, &readers, proof, has_ended, now_ms)).collect();
         invitees.sort_by_key(|invitee| invitee.key);
         invitees.dedup_by_key(|invitee| invitee.key);
         hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
@@ -185,8 +159,7 @@ impl Verifier {
             return Err(Error::new(ErrorCode::Corrupt, message));
         };
         let cluster = self.client.cluster_id();
-        let devices = VerifiedDevices::read(cluster, user.clone(), answer, self.client.core.platform.wall_ms())?;
-        let devices = devices.unwrap_or_else(|| VerifiedDevices::none(user, sha256(&answer.user_key)));
+        let devices = VerifiedDevices::read_or_none(cluster, user, answer, self.client.core.platform.wall_ms())?;
         Ok(ReportedMember::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
     }
 }

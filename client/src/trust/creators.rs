@@ -8,7 +8,7 @@ use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceKind, RoomMember, RoomPolicy};
-use unibus_trust::Roster;
+use unibus_trust::{Roster, dropped_protection};
 
 use super::rooms::VerifiedRooms;
 use super::verifier::{LookupPurpose, Verifier};
@@ -32,15 +32,7 @@ impl Verifier {
             None => Box::pin(self.accept_creation(subject, id)).await?,
         };
 
-        match reported.encrypt {
-            false if created.encrypt => {
-                Err(node_lie_error(subject, "was created encrypted, but is reported as plaintext"))
-            }
-            false if created.sign && !reported.sign => {
-                Err(node_lie_error(subject, "was created signed, but is reported as unsigned"))
-            }
-            _ => Ok(()),
-        }
+        dropped_protection(created, reported).map_or(Ok(()), |what| Err(node_lie_error(subject, what)))
     }
 
     pub(crate) fn is_person(&self) -> bool {
@@ -63,8 +55,7 @@ impl Verifier {
         let identity = self.client.identity();
         let is_chosen = creation.fingerprint == sha256(identity.user_key.as_bytes())
             || self.shared.trust.names_creator(subject, creation.fingerprint);
-        let is_vouched_for = if self.is_person() { creation.is_certified } else { creation.is_entitled };
-        if !(is_vouched_for || (is_chosen && !creation.has_ended_signer)) {
+        if !creation.standing.is_accepted(self.is_person(), is_chosen) {
             if !self.is_person() {
                 return Err(self.client.not_certified_error(not_entitled_message(&creation)).await);
             }
@@ -121,7 +112,7 @@ fn not_entitled_message(creation: &RoomCreation) -> String {
     let grant = format!("`unibusctl grant add {creator} create {subject}`");
     let ask = "If the room is genuine, an admin of the cluster must run";
     let certify = format!("{ask} `unibusctl trust room {subject}`, or entitle the current key of {creator} with");
-    let remedy = match (creation.is_certified, is_agent_answer_room(subject)) {
+    let remedy = match (creation.standing.is_certified, is_agent_answer_room(subject)) {
         (true, false) => format!("{certify} {grant}. Otherwise"),
         (false, false) => format!("{certify} `unibusctl trust init`, and then {grant}. Otherwise"),
         (false, true) => format!("{ask} `unibusctl trust init`. Otherwise"),

@@ -3,9 +3,8 @@
 use unibus_host::warning::WarningCode;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::reason::phrase::NODE_LIES;
-use unibus_trust::{Roster, mutants};
+use unibus_trust::{Roster, VerifiedDevices, mutants};
 
-use super::acquaintance::VerifiedDevices;
 use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
@@ -61,7 +60,7 @@ impl Verifier {
     /// Fails if somebody has joined a room with an invitation that an admin has withdrawn. Only a node that helps the
     /// token's holder shows such a roster.
     pub(crate) fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
-        if !roster.invitation_keys().iter().any(|key| self.client.has_ended(*key)) {
+        if !roster.has_withdrawn_invitation(|key| self.client.has_ended(key)) {
             return Ok(());
         }
         let message = format!(
@@ -82,13 +81,9 @@ impl Verifier {
         if mutants::is(mutants::ENDED_KEY_READS) {
             return Ok(true);
         }
-        let key = devices.fingerprint;
-        devices.live.retain(|device| {
-            !roster.has_ended_device(&device.id.0, u64::MAX)
-                && !self.client.has_ended(KeyId::of_device(&key, &device.id.0))
-        });
+        devices.exclude_revoked(roster, |id| self.client.has_ended(id));
 
-        let id = KeyId::of(&key);
+        let id = KeyId::of(&devices.fingerprint);
         if self.client.end_of(id).is_some_and(|end| end.ends_access() && !end.is_permanent()) {
             // The user may have been reinstated a moment ago.
             Box::pin(self.client.fetch_key_ends()).await?;

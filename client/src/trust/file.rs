@@ -9,9 +9,8 @@ use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
-use unibus_trust::{Lineage, Roster};
+use unibus_trust::{Acquaintance, Lineage, Roster, VerifiedDevices};
 
-use super::acquaintance::{Acquaintance, VerifiedDevices};
 use crate::{Error, ErrorCode, Reason, RoomCreation};
 
 const FORMAT: &str = "unibus.trust.v1";

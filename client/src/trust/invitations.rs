@@ -11,8 +11,8 @@ use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
 use unibus_proto::reason::phrase::{INVITATION_PENDING, NODE_LIES};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Room, RoomInvitation, RoomRole, Signed, UserCertificate};
-use unibus_trust::{Roster, verify_invitation};
+use unibus_proto::v1::{ActorProof, Invitation, Room, RoomInvitation, RoomRole, Signed, UserCertificate};
+use unibus_trust::{Roster, verify_acceptance, verify_invitation};
 
 use super::file::Trust;
 use super::rooms::VerifiedRooms;
@@ -224,16 +224,16 @@ impl Verifier {
             return Ok(None);
         };
         let signed = self.client.fetch_invitation(user).await?.invitation.and_then(|stored| stored.acceptance);
-        let acceptance = signed.and_then(|signed| signed.verify::<Acceptance>(self.client.cluster_id(), &[&key]).ok());
-        let acceptance = acceptance.filter(|acceptance| acceptance.user == user.as_str()).ok_or_else(|| {
+        let accepted =
+            verify_acceptance(self.client.cluster_id(), &signed.unwrap_or_default(), user.as_str(), &sha256(&key));
+        accepted.map(Some).map_err(|_| {
             let message = format!(
                 "{user} {INVITATION_PENDING} that this device made, so the key that the nodes report is not \
                  trusted. If {user} has become a user in another way, ask for their device id and run: unibusctl device \
                  verify ID {user}"
             );
             Error::new(ErrorCode::Forbidden, message).because(Reason::InvitationPending)
-        })?;
-        Ok(Some(sha256(&acceptance.user_key)))
+        })
     }
 
     /// Fetches the invitation of a token, and verifies that the token's key has signed it. Returns it with the proof of
@@ -263,7 +263,7 @@ impl Verifier {
             .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
         let mut roster = Roster::new(id, self.client.cluster_id());
         self.fetch_and_apply_events(id, &mut roster, None).await?;
-        if !invitation.roster_hash[..].try_into().is_ok_and(|head: [u8; 32]| roster.contains(&head)) {
+        if !roster.is_the_one_of(invitation) {
             let subject = &invitation.subject;
             return Err(node_lie_error(&format!(
                 "{subject}: the room's roster is not the one that the invitation was made for"

@@ -11,9 +11,9 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ReadRosterResponse, Room, RosterEntry, RosterEvent, RosterOp};
-use unibus_trust::Roster;
+use unibus_trust::{Acquaintance, Roster};
 
-use super::acquaintance::Acquaintance;
+use super::acquaintance::{load_acquaintance, save_acquaintance};
 use super::pins::room_pin_record_name;
 use super::rooms::VerifiedRooms;
 use super::rosters;
@@ -116,8 +116,8 @@ impl Pins for VerifierPins {
         let fingerprint = sha256(client.identity().user_key.as_bytes());
         let now_ms = client.core.platform.wall_ms();
         Box::pin(self.verifier.change(move |records| {
-            let before = Acquaintance::load(records, user)?;
-            Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms).save(records, user);
+            let before = load_acquaintance(records, user)?;
+            save_acquaintance(records, user, &Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms));
             Ok(())
         }))
     }

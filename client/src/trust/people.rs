@@ -10,8 +10,9 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
+use unibus_trust::{Acquaintance, ReplacedKey, VerifiedDevices};
 
-use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
+use super::acquaintance::{list_pinned_users, load_acquaintance, save_acquaintance};
 use super::file::contradiction_error;
 use super::verifier::Verifier;
 use crate::key_store::Records;
@@ -45,7 +46,7 @@ fn unproven_key_record_name(user: &Handle) -> String {
 /// Loads the record of a user's key that a person has verified on this device. If there is none, loads the record of a
 /// key that a person has supplied, such as from a public card.
 fn load_verified_or_supplied_pin(records: &Records<'_>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
-    match Acquaintance::load(records, user)? {
+    match load_acquaintance(records, user)? {
         Some(met) if met.verified_ms.is_some() => Ok(Some(met)),
         _ => records.get(&compared_key_record_name(user)),
     }
@@ -142,7 +143,7 @@ impl Verifier {
     /// device list yet.
     pub(crate) async fn fetch_verified_devices(&self, user: &Handle) -> Result<Option<VerifiedDevices>, Error> {
         let answer = self.client.device_list(user).await?;
-        VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())
+        Ok(VerifiedDevices::read(self.client.cluster_id(), user.clone(), &answer, self.client.core.platform.wall_ms())?)
     }
 
     /// Loads the user keys and device lists that the key store remembers for `users`. Unknown users are left out.
@@ -153,7 +154,7 @@ impl Verifier {
         self.read(|records| {
             let mut known = BTreeMap::new();
             for user in users {
-                known.extend(Acquaintance::load(records, user)?.map(|person| (user.clone(), person)));
+                known.extend(load_acquaintance(records, user)?.map(|person| (user.clone(), person)));
             }
             Ok(known)
         })
@@ -182,8 +183,9 @@ impl Verifier {
             let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
             let now_ms = self.client.core.platform.wall_ms();
             let in_trust_file = self.shared.trust.user(&devices.user).filter(is_comparable);
-            if let Some(what) = in_trust_file.and_then(|pin| pin.describe_contradiction(devices)) {
-                let what = format!("{what}, according to the trust file");
+            if let Some(Err(error)) = in_trust_file.map(|pin| pin.check(devices)) {
+                let problem = error.problem;
+                let what = format!("{problem}, according to the trust file");
                 return Err(contradiction_error(&format!("devices of {}", devices.user), &what));
             }
             let comparable = before.cloned().filter(is_comparable);
@@ -199,7 +201,7 @@ impl Verifier {
                 }
             };
             let person = person.confirm_in_history(self.shared.history.load(Ordering::Relaxed));
-            let revived = devices.exclude_ended(&person);
+            let revived = person.exclude_ended(devices);
             self.report_lost_device_ends(&devices.user, revived);
             if before != Some(&person) {
                 changed.push((&devices.user, person, is_replaced));
@@ -227,8 +229,8 @@ impl Verifier {
                     records.put(&unproven_key_record_name(user), &person.fingerprint);
                 }
                 // A record that another program has changed meanwhile may be newer, so it is not overwritten.
-                if Acquaintance::load(records, user)?.as_ref() == known.get(user) {
-                    person.save(records, user);
+                if load_acquaintance(records, user)?.as_ref() == known.get(user) {
+                    save_acquaintance(records, user, &person);
                 }
             }
             Ok(uncompared)
@@ -284,7 +286,7 @@ impl Verifier {
                 if self.client.root().is_some() && !replaces_compared {
                     continue;
                 }
-                let known = Acquaintance::load(records, &user)?.filter(|known| known.fingerprint == key.fingerprint);
+                let known = load_acquaintance(records, &user)?.filter(|known| known.fingerprint == key.fingerprint);
                 if known.is_none_or(|known| known.verified_ms.is_none()) {
                     replaced.push((user, key));
                 }
@@ -332,7 +334,7 @@ impl Verifier {
     /// Returns what this device has pinned about a user, or `None` if it has never seen the user.
     pub(crate) async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
         let stored = self.read(|records| {
-            let met = Acquaintance::load(records, user)?;
+            let met = load_acquaintance(records, user)?;
             let differs = |key: &Acquaintance| met.as_ref().is_none_or(|met| met.fingerprint != key.fingerprint);
             Ok(load_verified_or_supplied_pin(records, user)?.filter(differs).or(met))
         });
@@ -349,7 +351,7 @@ impl Verifier {
             Some(user) => vec![user.clone()],
             None => {
                 let own = self.client.identity().handle.clone();
-                let known = self.read(Acquaintance::list_pinned_users).await?;
+                let known = self.read(list_pinned_users).await?;
                 [own.clone()].into_iter().chain(known.into_iter().filter(|user| *user != own)).collect()
             }
         };
@@ -359,9 +361,9 @@ impl Verifier {
                 continue;
             }
             let verify = |records: &mut Records<'_>| {
-                let before = Acquaintance::load(records, &user)?;
+                let before = load_acquaintance(records, &user)?;
                 let known = Acquaintance::update_as_verified(before, &devices, self.client.core.platform.wall_ms())?;
-                known.save(records, &user);
+                save_acquaintance(records, &user, &known);
                 Ok(known)
             };
             let known = self.change(verify).await?;

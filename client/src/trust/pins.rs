@@ -9,9 +9,8 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy};
-use unibus_trust::{Lineage, Roster};
+use unibus_trust::{Lineage, Roster, VerifiedDevices};
 
-use super::acquaintance::VerifiedDevices;
 use super::file::{PinnedRoom, Trust};
 use super::plaintext::former_room_record_name;
 use super::rooms::VerifiedRooms;
@@ -280,7 +279,7 @@ impl Verifier {
         let Some(subject) = subject else { return Ok(false) };
         self.exchange_ends().await?;
         let creation = Box::pin(self.client.room_creation(&subject, room)).await?;
-        Ok(creation.has_own_certificate && creation.is_entitled && roster.creation() == Some(creation.hash))
+        Ok(creation.standing.has_own_certificate && creation.is_entitled && roster.creation() == Some(creation.hash))
     }
 
     /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.

@@ -4,10 +4,9 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::v1::{DeviceBundle, DeviceName, User, UserStatus};
-use unibus_trust::Roster;
+use unibus_proto::v1::{DeviceBundle, DeviceName};
+use unibus_trust::{Acquaintance, MemberKey, ReplacedKey, ReportedMember, Roster, VerifiedDevices};
 
-use super::acquaintance::{Acquaintance, ReplacedKey, VerifiedDevices};
 use super::rooms::VerifiedRooms;
 use super::verifier::Verifier;
 use crate::{Error, ErrorCode};
@@ -21,32 +20,6 @@ pub(crate) struct Recipient {
     pub user: Handle,
     pub device: DeviceId,
     pub bundle: DeviceBundle,
-}
-
-/// A room member's devices and user key as the nodes report them, before they are compared with what this device
-/// remembers about that user.
-pub(crate) struct ReportedMember {
-    devices: VerifiedDevices,
-    /// True if the reported user key is the one that the room's admins have signed in the roster.
-    has_roster_key: bool,
-    /// The replacement of the user's earlier key by the reported key, if a cluster admin has signed one.
-    replaced: Option<ReplacedKey>,
-}
-
-impl ReportedMember {
-    /// Combines the nodes' report about a member with `fingerprint`, the member's key in the signed roster. Returns
-    /// `None` for a user who was revoked in the cluster. Such a user gets no keys, although the roster may still name
-    /// them.
-    pub fn new(
-        about: &User,
-        replaced: Option<ReplacedKey>,
-        devices: VerifiedDevices,
-        fingerprint: [u8; 32],
-    ) -> Option<Self> {
-        let has_roster_key = devices.fingerprint == fingerprint;
-        let replaced = replaced.filter(|replaced| replaced.fingerprint == devices.fingerprint);
-        (about.status() != UserStatus::Revoked).then_some(Self { devices, has_roster_key, replaced })
-    }
 }
 
 impl Recipient {
@@ -90,20 +63,21 @@ impl Verifier {
             }
         }
         let (usual, others): (Vec<ReportedMember>, Vec<ReportedMember>) =
-            unended.into_iter().partition(|member| member.has_roster_key && member.replaced.is_none());
+            unended.into_iter().partition(|member| member.key == MemberKey::Signed);
 
         let mut admitted: Vec<VerifiedDevices> = usual.into_iter().map(|member| member.devices).collect();
         self.check_and_pin_users(known, &mut admitted, None).await?;
 
-        for ReportedMember { mut devices, has_roster_key, replaced } in others {
-            let replaced = match replaced {
-                Some(replaced) => self.record_key_replacement(&devices.user, replaced).await?,
-                None => None,
+        for ReportedMember { mut devices, key } in others {
+            let (MemberKey::Readmitted(change) | MemberKey::Replaced(change)) = &key else {
+                return Err(key_mismatch_error(&devices.user));
             };
-            if has_roster_key {
+            let replaced = self.record_key_replacement(&devices.user, change.clone()).await?;
+            if matches!(key, MemberKey::Readmitted(_)) {
                 self.check_and_pin_users(known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
                 admitted.push(devices);
             } else if replaced.is_none() {
+                // The signer of the change is suspect, so nothing explains the other key.
                 return Err(key_mismatch_error(&devices.user));
             } else if devices.user == self.client.identity().handle {
                 let room = roster.subject();
@@ -145,21 +119,19 @@ impl Verifier {
             return Ok(Vec::new());
         };
         let known = self.load_user_pins([&user]).await?;
-        let Some(ReportedMember { mut devices, has_roster_key, replaced }) =
-            self.fetch_reported_member(user, fingerprint).await?
-        else {
+        let Some(ReportedMember { mut devices, key }) = self.fetch_reported_member(user, fingerprint).await? else {
             return Ok(Vec::new());
         };
         for known in known.values() {
-            devices.exclude_ended(known);
+            known.exclude_ended(&mut devices);
         }
         if !self.drop_ended_devices(&rooms[room], &mut devices).await? {
             return Ok(Vec::new());
         }
-        match (has_roster_key, replaced) {
-            (true, _) => Ok(active_recipients(room, devices).collect()),
-            (false, Some(_)) => Ok(Vec::new()),
-            (false, None) => Err(key_mismatch_error(&devices.user)),
+        match key {
+            MemberKey::Signed | MemberKey::Readmitted(_) => Ok(active_recipients(room, devices).collect()),
+            MemberKey::Replaced(_) => Ok(Vec::new()),
+            MemberKey::Unexplained => Err(key_mismatch_error(&devices.user)),
         }
     }
 

@@ -30,7 +30,7 @@ const LAYERS: [&str; 20] = [
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// The folders with the product's Rust and Go code.
-const PRODUCT: [&str; 10] = [
+const PRODUCT: [&str; 11] = [
     "proto/src",
     "proto/trust/src",
     "raft-store/machine/src",

@@ -15,7 +15,7 @@ use unibus_proto::v1::{
 };
 
 use crate::device::verify_bundle;
-use crate::signatures;
+use crate::{mutants, signatures};
 
 /// Maximum size of a signed certificate, in bytes. Each of its filters takes at most 258 bytes.
 const CERTIFICATE_BYTES_MAX: usize = 18 << 10;
@@ -147,6 +147,22 @@ pub fn verify_certificates(
     Ok(all)
 }
 
+/// Like [`verify_certificates`], without the paths through a key that has `ended`. Returns `None` if no path remains.
+pub fn verify_unended_certificates(
+    cluster: ClusterId,
+    root: &[u8; 32],
+    key: &[u8; 32],
+    paths: &[CertificatePath],
+    ended: &EndedKeys,
+) -> Result<Option<Certified>, CertificateError> {
+    let mut paths = paths.to_vec();
+    paths.retain(|path| !is_void(path, |id| ended.get(id)) || mutants::is(mutants::ENDED_KEY_CERTIFIES));
+    match verify_certificates(cluster, root, key, &paths) {
+        Err(CertificateError::Missing) => Ok(None),
+        verified => verified.map(Some),
+    }
+}
+
 fn verify_path(
     cluster: ClusterId,
     root: &[u8; 32],
@@ -156,7 +172,9 @@ fn verify_path(
     let certificate = verify_certificate_chain(cluster, root, &path.links)?;
     let is_for_key = match (&path.acceptance, certificate.is_invitation) {
         (None, false) => certificate.key_fingerprint == key[..],
-        (Some(acceptance), true) => verify_accepted_user_key(cluster, &certificate, acceptance)? == *key,
+        (Some(acceptance), true) => {
+            verify_acceptance(cluster, acceptance, &certificate.user, &certificate.key_fingerprint)? == *key
+        }
         _ => return Err(forgery_error("an invitation needs an acceptance, and nothing else has one")),
     };
     require_authentic(is_for_key, "it is for another key")?;
@@ -325,20 +343,21 @@ pub fn decode_certificate(link: &CertificateLink) -> UserCertificate {
     link.certificate.as_ref().and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default()
 }
 
-/// Verifies the acceptance of a certified invitation, and returns the fingerprint of the user key that the invited user
-/// chose.
-fn verify_accepted_user_key(
+/// Verifies that the invitation key with this `fingerprint` has signed the acceptance of `user`, and returns the
+/// fingerprint of the user key that the invited user chose.
+pub fn verify_acceptance(
     cluster: ClusterId,
-    certificate: &UserCertificate,
     signed: &Signed,
+    user: &str,
+    fingerprint: &[u8],
 ) -> Result<[u8; 32], CertificateError> {
     let acceptance: Acceptance = signed.decode_unverified().map_err(forgery_error)?;
     let mut signers = signed.signatures.iter().map(|signature| &signature.public_key);
     let invitation_key = signers
-        .find(|key| certificate.key_fingerprint == sha256(key)[..])
+        .find(|key| *fingerprint == sha256(key)[..])
         .ok_or_else(|| forgery_error("the invitation's key has not signed the acceptance"))?;
     signatures::verify_cached::<Acceptance>(cluster, signed, &[invitation_key, &acceptance.user_key])
         .map_err(forgery_error)?;
-    require_authentic(acceptance.user == certificate.user, "the acceptance names another user")?;
+    require_authentic(acceptance.user == user, "the acceptance names another user")?;
     Ok(sha256(&acceptance.user_key))
 }

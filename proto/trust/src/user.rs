@@ -1,10 +1,12 @@
 //! Verifies the documents by which an admin gives a user a key: invitations, and changes of a key.
 
 use prost::Message;
+use serde::{Deserialize, Serialize};
 use unibus_proto::fields::{invalid, parse, require, require_at_most};
 use unibus_proto::id::{ClusterId, DeviceId};
 use unibus_proto::limits::INVITATION_ROOMS_MAX;
-use unibus_proto::v1::{ActorProof, Invitation, KeyChange, KeyChangeProof, Reject, Signed};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{ActorProof, Invitation, KeyChange, KeyChangeProof, Reject, Signed, User};
 
 use crate::device::verify_bundle;
 use crate::signatures::{self, parse_public_key};
@@ -44,4 +46,34 @@ pub fn verify_key_change(cluster: ClusterId, proof: &KeyChangeProof) -> Result<K
     signatures::verify_cached::<KeyChange>(cluster, signed, &[&device.bundle.ed25519_key]).map_err(invalid)?;
     parse_public_key(&change.user_key, "user key")?;
     Ok(change)
+}
+
+/// A user's new key, given to them after the earlier one was lost or stolen, and signed by an admin of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplacedKey {
+    /// SHA-256 of the user's current Ed25519 key.
+    pub fingerprint: [u8; 32],
+    /// The handle of the admin who signed the change.
+    pub by: String,
+    /// SHA-256 of the admin's Ed25519 key.
+    pub by_fingerprint: [u8; 32],
+    /// Time of the signature by the admin's clock, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+}
+
+impl ReplacedKey {
+    /// Extracts and verifies the last key change from a node's description of a user. Returns `None` if the key was
+    /// never replaced, or no valid signature covers the current key.
+    #[doc(hidden)]
+    pub fn read(cluster: ClusterId, user: &User) -> Option<Self> {
+        let proof = user.key_change.as_ref()?;
+        let change = verify_key_change(cluster, proof).ok()?;
+        let is_its_own = change.user == user.handle && change.user_key == user.user_key;
+        is_its_own.then(|| Self {
+            fingerprint: sha256(&change.user_key),
+            by: change.actor_user,
+            by_fingerprint: proof.actor.as_ref().map(|actor| sha256(&actor.user_key)).unwrap_or_default(),
+            at_ms: change.created_ms,
+        })
+    }
 }

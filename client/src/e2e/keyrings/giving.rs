@@ -7,13 +7,12 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Room, Signed};
-use unibus_trust::Roster;
+use unibus_trust::{ReaderKey, Roster};
 
 use super::keyring::{Keyring, KeyringWrapper, LockedKeyring};
 use crate::e2e::sealer::Sealer;
 use crate::rpc::rooms::is_guest_in;
 use crate::transport::nodes::Target;
-use crate::trust::acquaintance::ReaderKey;
 use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, ErrorCode, RoomKey};
 

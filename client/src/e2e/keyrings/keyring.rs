@@ -18,7 +18,7 @@ use unibus_proto::v1::{
     self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StoredKeyring, Wrap,
     WrappedSecret,
 };
-use unibus_trust::{VerifiedKeyring, verify_keyring};
+use unibus_trust::{ReaderKey, VerifiedKeyring, verify_keyring};
 use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, PreKeyMessage, SessionConfig};
 use zeroize::Zeroizing;
@@ -26,7 +26,6 @@ use zeroize::Zeroizing;
 use crate::e2e::letters::olm::account_for_wraps;
 use crate::e2e::messages::inbound::InboundSession;
 use crate::error::refusal::Refusal;
-use crate::trust::acquaintance::ReaderKey;
 
 const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;

@@ -11,11 +11,10 @@ use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
-use unibus_trust::Roster;
+use unibus_trust::{ReaderKey, Roster};
 
 use super::keyring::{Keyring, KeyringWrapper};
 use crate::e2e::sealer::{Sealer, SealerState};
-use crate::trust::acquaintance::ReaderKey;
 use crate::trust::audience::Audience;
 use crate::trust::ended::load_ended_keys;
 use crate::trust::rosters;

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
-use unibus_proto::message_signature::Content;
-use unibus_proto::v1::{MessageSignature, RoomRole};
-use unibus_trust::{Roster, verify_message};
+use unibus_proto::v1::MessageSignature;
+use unibus_trust::{Roster, SenderError, ShownMessage, verify_sender};
 
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
 use super::reading::Opened;
@@ -103,17 +102,16 @@ fn verify_message_signature(
     roster: Option<&Roster>,
     message: &Received,
 ) -> Result<MessageSignature, Refusal> {
-    let (signature, headers) = MessageSignature::of_headers(&message.headers).ok_or(Refusal::Forged)?;
-    let user = message.user.parse().map_err(|_| Refusal::Forged)?;
-    let content = Content { cluster, room: message.room_id, headers, body: &message.body };
-    let fingerprint = verify_message(content, &user, message.device, &signature).map_err(|_| Refusal::Forged)?;
-    let roster = roster.ok_or(Refusal::GhostSender)?;
-    if message.ephemeral == roster.policy().persist {
-        return Err(Refusal::Forged);
-    }
-    match roster.role_and_key_at(&message.user, message.roster_sequence()) {
-        _ if roster.has_ended_device(&message.device.0, message.roster_sequence()) => Err(Refusal::GhostSender),
-        Some((role, pinned)) if role >= RoomRole::Member && pinned == fingerprint => Ok(signature),
-        _ => Err(Refusal::GhostSender),
-    }
+    let shown = ShownMessage {
+        room: message.room_id,
+        sequence: (!message.ephemeral).then_some(message.sequence.0),
+        user: &message.user,
+        device: message.device,
+        headers: &message.headers,
+        body: &message.body,
+    };
+    verify_sender(cluster, roster, shown).map_err(|error| match error {
+        SenderError::Forged => Refusal::Forged,
+        SenderError::GhostSender => Refusal::GhostSender,
+    })
 }

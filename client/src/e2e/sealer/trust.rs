@@ -8,11 +8,11 @@ use unibus_proto::ended::EndedKeys;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy};
+use unibus_trust::{Acquaintance, ReplacedKey};
 
 use super::Sealer;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::key_store::Records;
-use crate::trust::acquaintance::{Acquaintance, ReplacedKey};
 use crate::trust::file::Trust;
 use crate::trust::invitations::{InvitationTerms, Joined};
 use crate::trust::readers::RoomReader;

@@ -12,7 +12,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::state::Place;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
-use unibus_trust::{Roster, verify_bundle};
+use unibus_trust::{ReaderKey, Roster, verify_bundle};
 
 use crate::e2e::keyrings::giving::SharedState;
 use crate::e2e::keyrings::keyring::{Keyring, derive_schedule_terms};
@@ -20,7 +20,6 @@ use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::error::refusal::Refusal;
 use crate::transport::platform::random;
-use crate::trust::acquaintance::ReaderKey;
 use crate::trust::rosters;
 use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode};

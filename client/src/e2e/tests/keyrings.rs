@@ -5,6 +5,7 @@ use unibus_host::files::Identity;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
+use unibus_trust::{ReaderKey, VerifiedDevices};
 
 use super::{CLUSTER, NOW, ROOM, Scene, identity};
 use crate::e2e::Refusal;
@@ -13,7 +14,6 @@ use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::key_store::KeyStore;
 use crate::transport::platform::test_platform;
-use crate::trust::acquaintance::{ReaderKey, VerifiedDevices};
 
 fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
     let roster = scene.roster();

@@ -532,9 +532,15 @@ impl Roster {
         ended_at.is_some_and(|at| *at < sequence) && !mutants::is(mutants::ENDED_DEVICE_SIGNS)
     }
 
-    /// Returns the keys of the invitations with which members have joined.
-    pub fn invitation_keys(&self) -> &[KeyId] {
-        &self.invitation_keys
+    /// Returns whether somebody has joined with an invitation for whose key `has_ended` is true. Only a node that helps the
+    /// holder of a withdrawn token shows such a roster.
+    pub fn has_withdrawn_invitation(&self, has_ended: impl Fn(KeyId) -> bool) -> bool {
+        self.invitation_keys.iter().copied().any(has_ended)
+    }
+
+    /// Returns whether this roster continues the one that the author of an invitation knew.
+    pub fn is_the_one_of(&self, invitation: &RoomInvitation) -> bool {
+        invitation.roster_hash[..].try_into().is_ok_and(|head: [u8; 32]| self.contains(&head))
     }
 
     /// Returns a user's role and key fingerprint at `sequence`, if the user was a member then. Pass `u64::MAX` for the
