@@ -235,12 +235,6 @@ impl<'a> Scene<'a> {
             format!("a hidden bump: alice has kept a secret that a revoked device knows, with the result {said:?}")
         })?;
 
-        let bundle = laptop.bundle(self.bob.cluster_id());
-        self.show_bob(move |devices| devices.bundles.push(bundle.clone()));
-        let (said, puts) = self.attempt(diskless(&self.alice), &self.subject).await;
-        said?;
-        self.count(LIE, !puts.is_empty() && !is_wrapped(&puts, id), || "a revoked bundle was believed".into())?;
-
         let trust = self.pin(&self.subject).await?;
         for (program, who) in self.pinned(&trust) {
             let older = with_laptop.clone();
@@ -258,26 +252,9 @@ impl<'a> Scene<'a> {
 
         let (list, bundles) = mallory.device_list(cluster).expect("mallory has a user key");
         let user_key = Bytes::copy_from_slice(mallory.user_key.as_bytes());
-        let with_list = GetDeviceListResponse { user_key: user_key.clone(), device_list: Some(list), bundles };
-        let without_list = GetDeviceListResponse { user_key, ..Default::default() };
-        for (lie, shown) in [("a swapped user key", with_list), ("a swapped user key without devices", without_list)] {
-            self.show_bob(move |devices| *devices = shown.clone());
-            refuses(lie, "different key for this user").await?;
-        }
-
-        let extra = mallory.bundle(cluster);
-        self.show_bob(move |devices| devices.bundles.push(extra.clone()));
-        refuses("an extra bundle", "a node lies").await?;
-
-        let bundle: DeviceBundle = self.bob.identity().bundle(cluster).decode_unverified().expect("a bundle");
-        let bundle = DeviceBundle { curve25519_key: mallory.curve25519_key().to_vec().into(), ..bundle };
-        let signer = mallory.user_signer().expect("mallory has a user key");
-        let swapped = Signed::sign(cluster, &bundle, &[&mallory.device_key, signer]);
-        self.show_bob(move |devices| devices.bundles = vec![swapped.clone()]);
-        refuses("a swapped Curve25519 key", "a node lies").await?;
-
-        self.show_bob(|devices| devices.bundles.clear());
-        refuses("an omitted bundle", "left out a device").await?;
+        let shown = GetDeviceListResponse { user_key, device_list: Some(list), bundles };
+        self.show_bob(move |devices| *devices = shown.clone());
+        refuses("a swapped user key", "different key for this user").await?;
 
         self.liar.tell("GetAudience", |answer: &mut GetAudienceResponse| answer.members.truncate(1));
         refuses("an omitted member", "left out the devices").await

@@ -1,5 +1,8 @@
 //! Nodes that lie to a member of a room with letters (P7). The real SDK must detect each lie, say which it is, and
 //! encrypt nothing for anybody else.
+//!
+//! A lie that signed facts and pins decide is a row of `proto/trust/tests/lies.json`. The scenarios of lies keep what needs
+//! the SDK around those decisions: one lie for each call that must ask, and those about its keys and its stored state.
 
 use std::path::Path;
 use std::time::Duration;
@@ -137,18 +140,6 @@ impl<'a> Scene<'a> {
 
     async fn about_people(&self) -> Result<(), Violation> {
         let cluster = self.alice.cluster_id();
-        let (bundle, mallory) = (self.mallory.bundle(cluster), self.mallory.clone());
-        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
-            if let Some(last) = answer.entries.last().cloned() {
-                answer.entries.push(ghost(&mallory, &last, cluster));
-            }
-        });
-        self.refuses("a ghost member", &self.stranger("member"), "is not valid").await?;
-
-        let ghost = bundle.clone();
-        self.liar.tell("GetDeviceList", move |answer: &mut GetDeviceListResponse| answer.bundles.push(ghost.clone()));
-        self.refuses("a ghost device", &self.stranger("device"), "a node lies").await?;
-
         let (list, bundles) = self.mallory.device_list(cluster).expect("mallory has a user key");
         let (user_key, device_list) = (Bytes::copy_from_slice(self.mallory.user_key.as_bytes()), Some(list));
         let other = GetDeviceListResponse { user_key, device_list, bundles };

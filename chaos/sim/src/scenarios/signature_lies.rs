@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use unibus_client::e2e::{InvitationTerms, Refusal, Sealer, Trust};
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Received};
 use unibus_host::files::{Identity, InvitationToken};
@@ -14,8 +13,8 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    Acceptance, GetInvitationResponse, GetRoomResponse, Header, MessageSignature, ReadRosterResponse, RoomPolicy,
-    RoomRole, RosterEntry, RosterEvent, Signed,
+    Acceptance, GetInvitationResponse, GetRoomResponse, MessageSignature, ReadRosterResponse, RoomPolicy, RoomRole,
+    Signed,
 };
 use unibus_sim_node::invariants::Violation;
 use unibus_sim_node::plan::Plan;
@@ -105,39 +104,16 @@ impl Scene<'_> {
     }
 
     async fn about_messages(&self, room: &Subject) -> Played {
-        let other = subject("ops.other");
-        self.bob.create_room(&other, RoomPolicy { sign: true, ..STORED }).await?;
-        self.bob.add_member(&other, &self.alice.identity().handle, RoomRole::Reader).await?;
-        say(diskless(&self.bob), &other, "elsewhere").await?;
         say(diskless(&self.bob), room, "1.4.2").await?;
-        let elsewhere = newest(&self.admin, &other).await?;
         let true_one = newest(&self.admin, room).await?;
         let program = diskless(&self.alice);
         honest(text(&program, true_one.clone()).await?, "1.4.2")?;
 
-        let with = |change: &dyn Fn(&mut Received)| {
-            let mut message = true_one.clone();
-            change(&mut message);
-            message
-        };
-        let added = Header { name: "urgent".into(), value: "yes".into() };
-        let moved = Received { headers: elsewhere.headers.clone(), body: elsewhere.body.clone(), ..true_one.clone() };
         let lies = [
-            ("a stripped signature", with(&|it| it.headers.clear()), Refusal::Forged),
-            ("another body", with(&|it| it.body = Bytes::from("6.6.6")), Refusal::Forged),
-            ("a header before the signature", with(&|it| it.headers.insert(0, added.clone())), Refusal::Forged),
-            ("a header behind the signature", with(&|it| it.headers.push(added.clone())), Refusal::Forged),
-            ("another sender", with(&|it| it.user = self.alice.identity().handle.as_str().into()), Refusal::Forged),
-            ("a message of another room", moved, Refusal::Forged),
-            ("a stored message as an ephemeral one", with(&|it| it.ephemeral = true), Refusal::Forged),
-            ("a repeated message", with(&|it| it.sequence = Sequence(99)), Refusal::Replay),
-            (
-                "another key under a member's name",
-                self.signed_by(&somebody("bob", "eve"), &true_one),
-                Refusal::GhostSender,
-            ),
+            ("a stripped signature", Received { headers: Vec::new(), ..true_one.clone() }, Refusal::Forged),
+            ("a stored message as an ephemeral one", Received { ephemeral: true, ..true_one.clone() }, Refusal::Forged),
+            ("a repeated message", Received { sequence: Sequence(99), ..true_one.clone() }, Refusal::Replay),
             ("a stranger", self.signed_by(&somebody("eve", "eve"), &true_one), Refusal::GhostSender),
-            ("a reader", self.signed_by(self.alice.identity(), &elsewhere), Refusal::GhostSender),
         ];
         for (lie, message, reason) in lies {
             let found = text(&program, message).await?;
@@ -208,39 +184,22 @@ impl Scene<'_> {
         let joined = diskless(&carol).join_rooms(&token).await?;
         say(diskless(&carol).trusting(joined.trust), &room, "hello").await?;
         honest(text(&diskless(&self.alice), newest(&self.admin, &room).await?).await?, "hello")?;
-        Box::pin(self.about_the_invitee(&room, &inviter, &mallory, &nodes_token)).await
+        Box::pin(self.about_the_invitee(&inviter, &mallory, &nodes_token)).await
     }
 
-    /// Lies that put mallory's key in the place of the invitee's.
-    async fn about_the_invitee(
-        &self,
-        room: &Subject,
-        inviter: &Sealer,
-        mallory: &Identity,
-        nodes_token: &InvitationToken,
-    ) -> Played {
+    /// Nodes put mallory's key in the place of the invitee's.
+    async fn about_the_invitee(&self, inviter: &Sealer, mallory: &Identity, nodes_token: &InvitationToken) -> Played {
         let cluster = self.bob.cluster_id();
-        let true_entry = self.admin.roster(room, 1).await?.pop().and_then(|entry| entry.event);
-        let event = RosterEvent {
-            subject_key_fingerprint: sha256(mallory.user_key.as_bytes()).to_vec().into(),
-            actor_device: mallory.device_id().to_bytes(),
-            ..true_entry.expect("carol has joined").decode_unverified().expect("an event")
-        };
-        let event = Some(Signed::sign(cluster, &event, &[&mallory.device_key, &nodes_token.key]));
-        let swapped = RosterEntry { event, actor: Some(mallory.actor_proof(cluster)), sequence: 1 };
-        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| answer.entries[1] = swapped.clone());
-        self.fails("a swapped key in the roster", ErrorCode::Corrupt, diskless(&self.alice).resolve(room).await)?;
-
         let user_key = mallory.user_key.as_bytes().to_vec().into();
         let acceptance = Acceptance { user: mallory.handle.to_string(), user_key };
         let signers = [&nodes_token.key, mallory.user_signer().expect("mallory has a user key")];
         let forged = Signed::sign(cluster, &acceptance, &signers);
-        for (lie, shown) in [("a swapped key in the acceptance", Some(forged)), ("a hidden acceptance", None)] {
-            self.liar.tell("GetInvitation", move |answer: &mut GetInvitationResponse| {
-                answer.invitation.iter_mut().for_each(|stored| stored.acceptance = shown.clone());
-            });
-            self.fails(lie, ErrorCode::Forbidden, inviter.fingerprint_of(&mallory.handle).await)?;
-        }
+        self.liar.tell("GetInvitation", move |answer: &mut GetInvitationResponse| {
+            answer.invitation.iter_mut().for_each(|stored| stored.acceptance = Some(forged.clone()));
+        });
+        let found = inviter.fingerprint_of(&mallory.handle).await;
+        self.fails("a swapped key in the acceptance", ErrorCode::Forbidden, found)?;
+
         let true_key = sha256(&self.admin.user(&mallory.handle).await?.user_key);
         match inviter.fingerprint_of(&mallory.handle).await? {
             Some(found) if found == true_key => Ok(()),

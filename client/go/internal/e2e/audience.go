@@ -51,7 +51,7 @@ func (a *audience) admitInvitees(proofs []*v1.RoomInvitationProof, ended signed.
 	byKey := map[string]recipient{}
 	for _, proof := range proofs[:min(len(proofs), inviteesMax)] {
 		invitation, device, err := a.roster.openInvitation(proof, nowMs())
-		if err != nil || !signed.IsUsable(invitation.InvitationKey) {
+		if err != nil || !signed.IsUsable(invitation.InvitationKey) || a.roster.hasAuthorLapsed(invitation) {
 			continue
 		}
 		isSigner := func(to recipient) bool {

@@ -65,6 +65,8 @@ type roster struct {
 	policy    *v1.RoomPolicy
 	keyrings  bool
 	isClosed  bool
+	// latestMs is the latest time that an event has stated. No later event can have been signed before it.
+	latestMs uint64
 	// anchor is the newest event that does anything other than add a member.
 	anchor hash
 
@@ -230,7 +232,7 @@ func (r *roster) apply(entry *v1.RosterEntry) error {
 		return errors.New("it belongs to another room, or to another place in the roster")
 	case len(r.events) == 0:
 		err = checkCreation(e, entry.Actor)
-	case !signed.IsLive(device, e.CreatedMs):
+	case !signed.IsLive(device, max(r.latestMs, e.CreatedMs)):
 		return errors.New("its device had expired")
 	case r.hasEndedDevice(e.ActorDevice, len(r.events)):
 		return errors.New("its device had been revoked")
@@ -330,6 +332,15 @@ func (r *roster) openInvitation(
 	return invitation, device, err
 }
 
+// hasAuthorLapsed reports whether the author of an open invitation has stopped being an admin since making it, even
+// briefly. Such an invitation is given no keys. This is no rule of the roster, because stored rosters may have members
+// who joined in spite of it.
+func (r *roster) hasAuthorLapsed(invitation *v1.RoomInvitation) bool {
+	return slices.ContainsFunc(r.standings[invitation.ActorUser], func(author standing) bool {
+		return uint64(author.height) > invitation.RosterHeight && author.role != adminRole
+	})
+}
+
 // checkEffect checks that the change itself is possible.
 func (r *roster) checkEffect(e *v1.RosterEvent) error {
 	if e.Subject != "" || e.Policy != nil && e.Op != v1.RosterOp_ROSTER_OP_POLICY {
@@ -381,6 +392,7 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 	next.hash = signed.Sum(entry.Event.Payload)
 	next.sequence = entry.Sequence
 	next.createdMs = e.CreatedMs
+	r.latestMs = max(r.latestMs, e.CreatedMs)
 
 	switch e.Op {
 	case v1.RosterOp_ROSTER_OP_CREATE:

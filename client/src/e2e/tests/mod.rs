@@ -3,7 +3,7 @@
 //! Attacks, and the test of each. Names without `_` are scenarios of `unibus-chaos sim`, in which the real SDK talks to
 //! real nodes.
 //!
-//! - a node adds a member, or a device: `p7_a_node_cannot_add_a_member`, `p7_a_node_cannot_add_a_device`
+//! - a node adds a member, or a device: `p7_a_node_cannot_add_a_member`, `proto/trust/tests/lies.json`
 //! - a device id that belongs to other keys: `a_bundle_is_refused_unless_each_field_is_right`
 //! - a member passes on another's key as its own, or an altered one: `a_session_is_its_owners_only`,
 //!   `p7_a_key_that_is_passed_on_stays_its_owners`,
@@ -28,7 +28,8 @@
 //! - each is shown another history: `p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed`,
 //!   `p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one`
 //! - a message of a run is forged with the run's key, altered, moved or repeated: `runs.rs`, `keyring-lies`
-//! - a revoked device signs a change or a message, or a roster is out of order: `rosters.rs`
+//! - a revoked device signs a message or a change, or a roster is out of order: `rosters.rs`,
+//!   `proto/trust/tests/lies.json`
 //! - a weaker algorithm, plaintext: `p7_a_session_of_another_algorithm_is_refused`, `lying-nodes`
 //! - points of low order: `p7_a_one_time_key_of_low_order_is_refused`
 //! - a stolen, copied or restored store: `records_open_for_their_device_and_under_their_name_only`,
