@@ -2,6 +2,7 @@
 
 use std::any::Any;
 
+use unibus_proto::fields::invalid;
 use unibus_proto::id::{ClusterId, GroupId};
 use unibus_proto::limits::SEGMENT_BYTES;
 use unibus_proto::log::Proposal;
@@ -17,7 +18,6 @@ use crate::e2e::keys;
 use crate::e2e::mailbox;
 use crate::event::{Applied, Entry};
 use crate::expiry;
-use crate::fields::invalid;
 use crate::invariants;
 use crate::limits::Limits;
 use crate::meta::certificate;

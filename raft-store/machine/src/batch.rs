@@ -1,13 +1,13 @@
 //! Applies several commands from one log entry. They run in order at the same log time, and each gets its own reply, as
 //! if it had its own entry. A rejected command changes nothing and does not stop the others.
 
+use unibus_proto::fields::{invalid, require_at_most};
 use unibus_proto::limits::COMMANDS_PER_ENTRY_MAX;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{CommandBatch, CommandBatchReply, Reply};
 use unibus_proto::v1::Reject;
 
 use crate::apply::dispatch_command;
-use crate::fields::{invalid, require_at_most};
 use crate::step::{CommandReply, Step};
 
 pub(crate) fn apply_command_batch(step: &mut Step<'_>, batch: CommandBatch) -> Result<CommandReply, Reject> {

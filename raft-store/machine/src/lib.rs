@@ -77,8 +77,6 @@ mod state;
 mod step;
 mod views;
 
-use unibus_proto::fields;
-
 pub use apply::Machine;
 pub use backlog::is_search;
 pub use consumer::KEYS_AHEAD_MAX;

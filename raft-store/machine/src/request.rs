@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::id::RequestId;
 use unibus_proto::limits::REQUEST_LIFETIME;
 use unibus_proto::log::Reply;
@@ -12,7 +13,6 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::Reject;
 use unibus_trust::mutants;
 
-use crate::fields::{invalid, reject, require};
 use crate::key::Key;
 use crate::meta::audit::{self, AuditedCommand};
 use crate::rows;

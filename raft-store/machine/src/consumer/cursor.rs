@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use unibus_proto::fields::invalid;
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
@@ -11,7 +12,6 @@ use unibus_trust::mutants;
 
 use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
 use super::{dead, in_order, lease, rate};
-use crate::fields::invalid;
 use crate::level::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::limits::Limits;
 use crate::step::Step;

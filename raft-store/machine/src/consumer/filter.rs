@@ -4,6 +4,7 @@
 //! It examines [`SWEEP_ROOMS_MAX`] rooms in the log entry that starts it, and as many in each later tick.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{FILTERS_MAX, FILTERS_PER_USER_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{FilterChange, filter_change::Kind};
@@ -17,7 +18,6 @@ use super::cursor::Cursor;
 use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
 use super::{ConsumerId, delete_consumer_rows, new_consumer_row, rate, save_consumer, update_room, work_queue};
 use crate::apply::Machine;
-use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::level::WORK_QUEUES_LEVEL;
 use crate::room::{access, closing, is_ephemeral, retention};

@@ -3,6 +3,7 @@
 
 use std::ops::Range;
 
+use unibus_proto::fields::require_at_most;
 use unibus_proto::limits::DEAD_MAX;
 use unibus_proto::log::HandedOut;
 use unibus_proto::row::{ConsumerRow, GroupRow, UnackedRun};
@@ -15,7 +16,6 @@ use super::dead::DeadLetterShelf;
 use super::overflow::Overflow;
 use super::unacked::end_sequence;
 use super::{ConsumerId, settled_range};
-use crate::fields::require_at_most;
 use crate::rows::Rows;
 
 /// Minimum time for which a lease outlasts an outage, so that its worker can reconnect and renew it.

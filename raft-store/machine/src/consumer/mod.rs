@@ -36,6 +36,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most, room_not_found};
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply, HandedOut};
@@ -51,7 +52,6 @@ use self::settings::{key_header_mismatch, merge_settings, validate_rate, validat
 pub(crate) use self::succession::hand_over_consumer;
 pub(crate) use self::work_queue::delete_finished_jobs;
 use crate::backlog;
-use crate::fields::{invalid, parse, reject, require, require_at_most, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::level::LEASES_LEVEL;
 use crate::meta::recovery;

@@ -2,6 +2,7 @@
 //! before the messages are copied, so that no worker gets a finished job. It then advances to its saved position, one
 //! page of unfinished jobs at a time.
 
+use unibus_proto::fields::{invalid, parse, require, require_at_most, room_not_found};
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_LETTERS_MAX, DELAY_MS_MAX, DELIVERIES_MAX, HEADER_NAME_BYTES_MAX};
 use unibus_proto::log::ConsumerRestore;
@@ -18,7 +19,6 @@ use super::{
     ConsumerId, delete_consumer_rows, new_consumer_row, overflow, rate, read_room_consumers, save_consumer, update_room,
 };
 use crate::apply::Machine;
-use crate::fields::{invalid, parse, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::level::JOBS_LEVEL;
 use crate::room::{closing, is_ephemeral, retention};

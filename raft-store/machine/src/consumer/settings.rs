@@ -1,12 +1,11 @@
 //! The settings of consumers: their defaults and limits.
 
+use unibus_proto::fields::{invalid, parse, require, require_at_most};
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{
     ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, DELIVERIES_MAX, RETRY_MS_MAX, SHARED_WITH_MAX, UNACKED_MAX,
 };
 use unibus_proto::v1::{ConsumerSettings, Rate, Reject, Sharing};
-
-use crate::fields::{invalid, parse, require, require_at_most};
 
 /// Builds the rejection for an attempt to change a consumer's ordering key header. The header cannot change, because
 /// pending messages are already ordered by it.

@@ -1,13 +1,13 @@
 //! Gives a consumer to another user. All its rows move in one log entry, so no job is lost or repeated.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{parse, reject, require};
 use unibus_proto::log::ConsumerHandOver;
 use unibus_proto::row::ConsumerRow;
 use unibus_proto::v1::Reject;
 
 use super::check::EXTRA_ROW_KINDS;
 use super::{ConsumerId, due, filter, new_consumer_row, update_room};
-use crate::fields::{parse, reject, require};
 use crate::key::range_of;
 use crate::room::{access, closing, retention};
 use crate::rows::{self, Rows};

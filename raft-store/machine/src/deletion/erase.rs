@@ -4,6 +4,7 @@
 use std::slice;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ERASING_MAX;
 use unibus_proto::log::MessageErase;
@@ -15,7 +16,6 @@ use super::{require_wipes_level, wipe};
 use crate::apply::Machine;
 use crate::backlog;
 use crate::consumer;
-use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::room::retention::DeletionBudget;
 use crate::room::{closing, files};

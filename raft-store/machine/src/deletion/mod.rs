@@ -5,9 +5,9 @@ pub(crate) mod erase;
 pub(crate) mod rewrite;
 pub(crate) mod wipe;
 
+use unibus_proto::fields::{invalid, require};
 use unibus_proto::v1::Reject;
 
-use crate::fields::{invalid, require};
 use crate::level::WIPES_LEVEL;
 use crate::step::Step;
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+use unibus_proto::fields::{invalid, parse_hash, require, require_at_most};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{RoomRange, RoomSequence, SegmentRewrite};
 use unibus_proto::row::{RoomRow, SegmentRow};
@@ -17,7 +18,6 @@ use unibus_proto::v1::Reject;
 use super::{require_wipes_level, wipe};
 use crate::apply::Machine;
 use crate::event::Event;
-use crate::fields::{invalid, parse_hash, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::room::retention::is_sealed;
 use crate::room::spans;

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use unibus_proto::fields::{invalid, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WIPE_DELAY_MAX;
 use unibus_proto::log::WipeDone;
@@ -14,7 +15,6 @@ use unibus_proto::v1::Reject;
 
 use super::{erase, require_wipes_level, rewrite};
 use crate::apply::Machine;
-use crate::fields::{invalid, require};
 use crate::key::{ordinal, range_of_room};
 use crate::level::VALUE_WIPES_LEVEL;
 use crate::room::retention::min_nonzero;

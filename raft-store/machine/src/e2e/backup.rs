@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use unibus_proto::id::Handle;
 use unibus_proto::limits::{BACKUP_KEY_BYTES_MAX, BACKUP_KEYS_MAX, DEVICES_PER_REQUEST_MAX};
 use unibus_proto::log::{BackupBegin, BackupPut};
@@ -12,7 +13,6 @@ use unibus_proto::row::{DeviceListRow, KeyBackupRow};
 use unibus_proto::v1::{BackedUpKey, KeyBackup, Reject};
 use unibus_trust::verify_cached;
 
-use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};

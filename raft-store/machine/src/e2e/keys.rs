@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, LETTERS_GRACE, ONE_TIME_KEYS_MAX, ONE_TIME_KEYS_PER_TAKER_MAX};
 use unibus_proto::log::{KeysClaim, KeysPublish};
@@ -15,7 +16,6 @@ use unibus_proto::v1::{ClaimKeysResponse, ClaimedKey, DeviceName, OneTimeKey, Pu
 use unibus_trust::mutants;
 
 use crate::e2e::mailbox;
-use crate::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use crate::key::{self, Key, ordinal};
 use crate::request::run_once_per_request;
 use crate::room::epoch;

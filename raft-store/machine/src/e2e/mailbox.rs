@@ -6,6 +6,7 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::require_at_most;
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{DEVICES_PER_REQUEST_MAX, MAIL_BYTES_MAX, MAILBOX_BYTES_MAX, MAILBOX_LETTERS_MAX};
 use unibus_proto::log::{MailSend, MailTaken};
@@ -14,7 +15,6 @@ use unibus_proto::v1::{DeviceName, Mail, OutgoingMail, Reject, SendMailResponse,
 use unibus_trust::mutants;
 
 use crate::e2e::keys::{parse_device, parse_live_device};
-use crate::fields::require_at_most;
 use crate::key::{self, Key, ordinal};
 use crate::level::ROLLBACKS_LEVEL;
 use crate::meta::recovery;

@@ -6,6 +6,7 @@
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::KeyId;
+use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
 use unibus_proto::log::CertificatePut;
@@ -19,7 +20,6 @@ use unibus_proto::v1::{
 use unibus_trust::{Certified, decode_certificate, is_void, passes_through, signer_ids, verify_certificate_chain};
 
 use crate::apply::Machine;
-use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::KEY_ENDS_LEVEL;

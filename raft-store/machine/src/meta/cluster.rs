@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL};
+use unibus_proto::fields::{invalid, reject, require, require_at_most};
 use unibus_proto::id::{ClusterId, DirectoryId, NodeId};
 use unibus_proto::limits::{NODES_MAX, SHARDS_MAX};
 use unibus_proto::log::{BackupStored, ClusterInit, FeatureLevel, PlannedNode};
@@ -12,7 +13,6 @@ use unibus_proto::v1::{NodeState, Reject};
 use unibus_trust::parse_public_key;
 
 use crate::deletion::wipe;
-use crate::fields::{invalid, reject, require, require_at_most};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::level::{KEYRINGS_LEVEL, RUNS_LEVEL};
 use crate::meta::{invitation, node};

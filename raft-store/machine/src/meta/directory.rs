@@ -1,6 +1,7 @@
 //! The room directory in meta. It reserves ids and subjects; the room's shard then creates the room.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, room_not_found};
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::ROOMS_MAX;
 use unibus_proto::log::{RoomActivate, RoomReply, RoomReserve};
@@ -9,7 +10,6 @@ use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
 use unibus_trust::{Creation, verify_create};
 
 use crate::event::Event;
-use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::level::QUOTAS_LEVEL;
 use crate::meta::{certificate, policy, quota, user};

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require};
 use unibus_proto::limits::GRANTS_PER_PRINCIPAL_MAX;
 use unibus_proto::log::{AccessChanged, AccessSettled, GrantChange, GrantReply};
 use unibus_proto::principal::Principal;
@@ -19,7 +20,6 @@ use unibus_trust::mutants;
 
 use crate::consumer::filter;
 use crate::event::Event;
-use crate::fields::{invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::meta::device;
 use crate::meta::recovery::LOST_CHANGES_MAX;

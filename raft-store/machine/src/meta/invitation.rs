@@ -4,6 +4,7 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::INVITATION_LIFETIME_MAX;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
@@ -12,7 +13,6 @@ use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, Store
 use unibus_trust::{parse_public_key, verify_cached, verify_invitation};
 
 use crate::apply::Machine;
-use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::ENDED_INVITATIONS_LEVEL;

@@ -3,6 +3,7 @@
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::{End, KeyId};
+use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::Handle;
 use unibus_proto::log::KeyEndPut;
 use unibus_proto::signed::sha256;
@@ -12,7 +13,6 @@ use unibus_proto::v1::{
 use unibus_trust::verify_key_end;
 
 use crate::apply::Machine;
-use crate::fields::{invalid, parse_hash, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::meta::{certificate, user};

@@ -3,13 +3,13 @@
 //! carries out both.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::id::NodeId;
 use unibus_proto::limits::NODES_MAX;
 use unibus_proto::log::{NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRekey, NodeRemove, PlannedNode};
 use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
-use crate::fields::{invalid, reject, require};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
 use crate::meta::recovery::LOST_CHANGES_MAX;

@@ -1,13 +1,13 @@
 //! Replays the policy on the oldest client, and its record of sign-ins. Only the logs of 0.4.0 have these commands.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::DEVICES_MAX;
 use unibus_proto::log::{OlderClientSeen, OldestClientSet};
 use unibus_proto::row::{ClusterRow, OlderClientsRow, OlderSignIn};
 use unibus_proto::v1::Reject;
 
-use crate::fields::{invalid, reject, require};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::level::RUNS_LEVEL;

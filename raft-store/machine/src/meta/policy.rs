@@ -1,6 +1,7 @@
 //! The cluster's policy: the rules that a new room must meet, whoever creates it.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::limits::PLAINTEXT_EXCEPTIONS_MAX;
 use unibus_proto::log::PolicySet;
 use unibus_proto::reason::phrase::PLAINTEXT_FORBIDDEN;
@@ -9,7 +10,6 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::Reject;
 use unibus_trust::Creation;
 
-use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::Key;
 use crate::meta::user;
 use crate::request::run_audited_once;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::limits::ROOM_QUOTAS_MAX;
 use unibus_proto::log::QuotaSet;
 use unibus_proto::reason::phrase::TOO_MANY_ROOMS;
@@ -14,7 +15,6 @@ use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{Quotas, Reject};
 
 use crate::apply::Machine;
-use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{Key, ordinal};
 use crate::meta::user;

@@ -9,6 +9,7 @@
 //! be invalid. A room's *cut* is the first sequence that it assigns afterwards. The room records the cut when it stores
 //! that entry, because retention may delete the entry before a client asks.
 
+use unibus_proto::fields::invalid;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{FeatureLevel, Recovery, RestoreNoticePut};
 use unibus_proto::position::DatedHistory;
@@ -17,7 +18,6 @@ use unibus_proto::v1::{Position, Reject, RestoreNotice};
 use unibus_trust::mutants;
 
 use crate::apply::Machine;
-use crate::fields::invalid;
 use crate::level::{RESTORES_LEVEL, ROLLBACKS_LEVEL};
 use crate::meta::audit;
 use crate::meta::cluster;

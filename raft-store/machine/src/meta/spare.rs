@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::id::Handle;
 use unibus_proto::limits::{NODES_MAX, SPARES_MAX};
 use unibus_proto::log::{ClusterFound, NodeHeal, PlannedNode, SparesSet};
@@ -13,7 +14,6 @@ use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{NodeSpares, NodeState, Reject, UserRole};
 use unibus_trust::parse_public_key;
 
-use crate::fields::{invalid, parse, reject, require, require_at_most};
 use crate::key::{ordinal, range_of_kind};
 use crate::meta::cluster::validate_node;
 use crate::meta::node::{self, desired_state, id_of, is_wanted_member, name_of, without_spares};

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require};
 use unibus_proto::id::Handle;
 use unibus_proto::log::{UserAdd, UserChange, UserRekey, UserReply};
 use unibus_proto::principal::Principal;
@@ -12,7 +13,6 @@ use unibus_proto::v1::{Reject, User, UserRole, UserStatus};
 use unibus_trust::{parse_public_key, verify_key_change};
 
 use crate::event::Event;
-use crate::fields::{invalid, parse, reject, require};
 use crate::key::{self, Key, ordinal};
 use crate::meta::certificate;
 use crate::meta::{grant, invitation, key_end};

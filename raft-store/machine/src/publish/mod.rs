@@ -19,6 +19,7 @@ use std::collections::btree_map::Entry;
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, room_not_found};
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, SEAL_BYTES_MAX};
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
@@ -33,7 +34,6 @@ use crate::apply::Machine;
 use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring::{KeyringUseCache, takes_guests};
-use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::level::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;

@@ -10,6 +10,7 @@
 use prost::Message;
 use prost::encoding::decode_varint;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::reject;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING};
 use unibus_proto::log::PublishGroup;
@@ -18,7 +19,6 @@ use unibus_proto::row::{AnswerRun, ProducerCountRow, ProducerRow};
 use unibus_proto::v1::{Header, MessageId, OutgoingMessage, Reject, SealedBody};
 use unibus_trust::mutants;
 
-use crate::fields::reject;
 use crate::key::{Key, range_of_producers};
 use crate::publish::answers::{self, Answers, PriorAnswer};
 use crate::rows::{self, Rows};

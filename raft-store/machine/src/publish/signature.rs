@@ -2,11 +2,10 @@
 //! checks that a signature is present, so that replicas do not spend their single thread on signatures that readers
 //! must verify anyway.
 
+use unibus_proto::fields::{invalid, require};
 use unibus_proto::message_signature;
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::{Header, OutgoingMessage, Reject};
-
-use crate::fields::{invalid, require};
 
 /// Builds the rejection for a message that lacks the signature that its room requires.
 pub fn not_signed() -> Reject {

@@ -2,6 +2,7 @@
 //! cluster admin may remove it.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, room_not_found};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::log::RoomFree;
 use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow};
@@ -9,7 +10,6 @@ use unibus_proto::v1::{Reject, RoomRole, UserStatus};
 
 use super::{access, closing};
 use crate::apply::Machine;
-use crate::fields::{invalid, reject, room_not_found};
 use crate::key::{Key, ordinal, range_of_room};
 use crate::meta::{audit, user};
 use crate::rows::{self, Rows};

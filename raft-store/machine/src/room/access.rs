@@ -7,6 +7,7 @@
 use std::fmt;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{reject, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{AccessRow, MemberRow, RoomRow};
@@ -14,7 +15,6 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Grant, Reject, Right, RoomRole, UserRole, UserStatus};
 
 use crate::e2e::keyring::takes_guests;
-use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 

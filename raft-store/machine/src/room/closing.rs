@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require, room_not_found};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
 use unibus_proto::log::RoomForget;
@@ -19,7 +20,6 @@ use unibus_trust::{mutants, room_closed_error};
 
 use crate::consumer;
 use crate::event::Event;
-use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
 use crate::level::SUCCESSION_LEVEL;
 use crate::meta::{audit, directory};

@@ -7,13 +7,13 @@
 //! log of the user's shard. If that node is interrupted, the leader of meta finishes the work. A room may therefore
 //! learn of a revocation twice, or late.
 
+use unibus_proto::fields::{invalid, parse, require_at_most};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::EPOCH_BUMPS_MAX;
 use unibus_proto::log::{EpochBumps, RevocationSettled};
 use unibus_proto::row::{MemberRow, RevocationRow, RoomRow};
 use unibus_proto::v1::{EpochBump, Reject};
 
-use crate::fields::{invalid, parse, require_at_most};
 use crate::key::Key;
 use crate::room::closing;
 use crate::rows::{self, Rows};

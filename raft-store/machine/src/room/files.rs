@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, reject, require, room_not_found};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{RESUMABLE_UPLOAD_IDLE_MAX, UPLOAD_IDLE_MAX};
 use unibus_proto::log::UploadChange;
@@ -21,7 +22,6 @@ use super::retention::{self, DeletionBudget};
 use super::{closing, gaps, spans};
 use crate::backlog;
 use crate::consumer;
-use crate::fields::{invalid, reject, require, room_not_found};
 use crate::key::{Key, ordinal, range_of_kind};
 use crate::level::UPLOADS_LEVEL;
 use crate::rows::{self, Rows};

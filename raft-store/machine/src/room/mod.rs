@@ -16,6 +16,7 @@ pub(crate) mod spans;
 pub(crate) mod timeline;
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{reject, require};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::log::{RoomCreate, RoomReply, RosterAppend, RosterReply};
 use unibus_proto::position::Sequence;
@@ -26,7 +27,6 @@ use unibus_trust::{RosterChange, RosterCheck, RosterEffect, devices_ended_by, ro
 use crate::consumer::filter;
 use crate::e2e::keyring::invitees;
 use crate::event::Event;
-use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::level::{GUESTS_LEVEL, KEY_ENDS_LEVEL};
 use crate::room::roster::verify_roster;

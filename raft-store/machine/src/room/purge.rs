@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use unibus_proto::fields::{invalid, require, room_not_found};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::{RoomPurge, RoomReclaim};
 use unibus_proto::row::{DirectoryRow, RoomRow};
@@ -15,7 +16,6 @@ use unibus_trust::{mutants, room_closed_error};
 use super::closing::{is_closed, require_manageable};
 use super::retention::DeletionBudget;
 use super::{files, gaps, spans};
-use crate::fields::{invalid, require, room_not_found};
 use crate::key::Key;
 use crate::meta::{audit, user};
 use crate::step::{CommandReply, Step, done};

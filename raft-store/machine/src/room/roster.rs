@@ -1,13 +1,13 @@
 //! Gives the rule for roster events, which is in `unibus_trust`, the facts from a shard's rows. This module writes nothing.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{reject, require};
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, MemberRow, RoomRow, RosterRow};
 use unibus_proto::v1::{ActorProof, Reject, RosterEntry, RosterEvent, Signed};
 use unibus_trust::{Creation, PastEvent, Rights, RoomFacts, RosterCheck, verify_roster_event};
 
-use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::level::{INVITATIONS_LEVEL, SIGNED_ROOMS_LEVEL};
 use crate::room::access;

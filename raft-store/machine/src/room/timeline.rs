@@ -8,6 +8,7 @@ use prost::Message;
 use prost::encoding::{self, WireType, encode_key, encode_varint};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::put_expires_ms;
+use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::SegmentSealed;
 use unibus_proto::position::Sequence;
@@ -16,7 +17,6 @@ use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, deliver
 use unibus_trust::mutants;
 
 use crate::event::{Event, StoredDelivery};
-use crate::fields::{invalid, parse_hash, reject, require};
 use crate::key::Key;
 use crate::meta::recovery;
 use crate::room::files::Amount;

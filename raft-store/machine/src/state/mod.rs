@@ -17,6 +17,7 @@ mod write;
 mod writers;
 
 use prost::Message;
+use unibus_proto::fields::{invalid, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::Recovery;
 use unibus_proto::row::{GroupRow, RoomStateRow, SkippedRevisionsRow, StateSize};
@@ -31,7 +32,6 @@ pub(crate) use write::{apply_state_write, renew_lock};
 use crate::deletion::wipe;
 use crate::e2e::keyring;
 use crate::event::Event;
-use crate::fields::{invalid, require};
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
 use crate::level::STATE_LEVEL;
 use crate::room::retention::DeletionBudget;

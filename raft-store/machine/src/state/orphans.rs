@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use unibus_proto::fields::parse;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::{CLOCK_SKEW_MAX, LOCK_TTL_MAX};
 use unibus_proto::log::{LocksOrphaned, OrphanedLock};
@@ -15,7 +16,6 @@ use unibus_proto::v1::{Reject, StateEntry, StateKind};
 
 use super::{due, entry_key, is_expired};
 use crate::apply::Machine;
-use crate::fields::parse;
 use crate::key::{Key, range_of};
 use crate::level::ORPHANED_LOCKS_LEVEL;
 use crate::rows;

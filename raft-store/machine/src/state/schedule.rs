@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message;
+use unibus_proto::fields::invalid;
 use unibus_proto::id::RoomId;
 use unibus_proto::log::StateTick;
 use unibus_proto::row::RoomRow;
@@ -18,7 +19,6 @@ use super::{RoomState, keyring_of};
 use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring;
-use crate::fields::invalid;
 use crate::key::Key;
 use crate::room::retention;
 use crate::room::timeline::{Appender, Sender};

@@ -3,6 +3,7 @@
 //! be encrypted or signed as the room requires; the room must have space.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, room_not_found};
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{
     LOCK_TTL_MAX, ROOM_STATE_BYTES_MAX, ROOM_STATE_ENTRIES_MAX, SHARD_STATE_BYTES_MAX, SHARD_STATE_ENTRIES_MAX,
@@ -23,7 +24,6 @@ use super::{
     revision_at_last_restore, schedule,
 };
 use crate::e2e::keyring;
-use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::Key;
 use crate::level::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use crate::publish::id_reused_error;

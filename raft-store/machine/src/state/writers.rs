@@ -4,6 +4,7 @@
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{reject, require};
 use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{ROOM_STATE_WRITERS_MAX, STATE_WRITER_LIFETIME};
 use unibus_proto::row::StateWriterRow;
@@ -11,7 +12,6 @@ use unibus_proto::v1::{Reject, WriteStateRequest, WriteStateResponse};
 use unibus_trust::mutants;
 
 use super::{RoomState, due};
-use crate::fields::{reject, require};
 use crate::key::Key;
 use crate::rows::{self, Rows};
 use crate::step::Step;

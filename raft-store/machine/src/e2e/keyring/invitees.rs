@@ -5,6 +5,7 @@
 //! who has joined therefore stays until the user's device has taken the keyrings over.
 
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse, reject, require, room_not_found};
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::INVITEES_MAX;
 use unibus_proto::log::InviteeSet;
@@ -15,7 +16,6 @@ use unibus_trust::{has_author_lapsed, open_invitation, uses_keyrings, verify_ope
 
 use crate::apply::Machine;
 use crate::deletion::wipe;
-use crate::fields::{invalid, parse, reject, require, room_not_found};
 use crate::key::{self, Key, ordinal};
 use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL};
 use crate::room::roster::StoredRoom;

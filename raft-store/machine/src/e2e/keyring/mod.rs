@@ -14,6 +14,7 @@ mod views;
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{invalid, parse_hash, reject, require, require_at_most, room_not_found};
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{KEYRINGS_PER_DAY_MAX, WRAP_BYTES_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::WrapsAdd;
@@ -29,7 +30,6 @@ pub(crate) use collect::{delete_keyring_if_unused, delete_ticket_if_unused};
 pub(crate) use uses::KeyringUseCache;
 
 use crate::e2e::keys;
-use crate::fields::{invalid, parse_hash, reject, require, require_at_most, room_not_found};
 use crate::key::Key;
 use crate::level::{KEYRING_QUOTAS_LEVEL, STATE_LEVEL};
 use crate::room::access::{self, RoomAccess};
