@@ -43,8 +43,8 @@ func TestAProgramStartsDuringAnOutage(t *testing.T) {
 		break
 	}
 
-	cluster.close()
-	if _, err := os.Stat(cluster.log.Name()); !errors.Is(err, fs.ErrNotExist) {
+	cluster.dev.Close()
+	if _, err := os.Stat(cluster.dev.Dir); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("found %v, expected that the cluster's files are gone", err)
 	}
 }

@@ -30,6 +30,8 @@ type Cluster struct {
 	Identity, Authority string
 	// Address is the node's address for clients.
 	Address string
+	// Dir is the temporary directory.
+	Dir string
 
 	shell *exec.Cmd
 	log   *os.File
@@ -53,8 +55,8 @@ func Start(program, home string, options ...string) (*Cluster, error) {
 		return nil, err
 	}
 
-	c := &Cluster{}
-	if err := c.spawn(program, dir, cmp.Or(home, dir), options); err != nil {
+	c := &Cluster{Dir: dir}
+	if err := c.spawn(program, cmp.Or(home, dir), options); err != nil {
 		return nil, errors.Join(err, os.RemoveAll(dir))
 	}
 	if err := c.awaitReady(); err != nil {
@@ -64,8 +66,8 @@ func Start(program, home string, options ...string) (*Cluster, error) {
 	return c, nil
 }
 
-func (c *Cluster) spawn(program, dir, home string, options []string) (err error) {
-	c.shell = exec.Command("/bin/sh", "-c", script, dir, program, "dev", "--json", "--control", "--nodes", "1",
+func (c *Cluster) spawn(program, home string, options []string) (err error) {
+	c.shell = exec.Command("/bin/sh", "-c", script, c.Dir, program, "dev", "--json", "--control", "--nodes", "1",
 		"--dir", filepath.Join(home, "dev"))
 	c.shell.Args = append(c.shell.Args, options...)
 	c.shell.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "UNIBUS_") })
@@ -74,7 +76,7 @@ func (c *Cluster) spawn(program, dir, home string, options []string) (err error)
 	// Ctrl-C must not end the shell before it has cleaned up.
 	c.shell.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 
-	if c.log, err = os.Create(filepath.Join(dir, "log")); err != nil {
+	if c.log, err = os.Create(filepath.Join(c.Dir, "log")); err != nil {
 		return err
 	}
 	c.shell.Stderr = c.log
