@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use unibus_broker_core::service::Caller;
 use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
+use unibus_client::{Client, ClientConfig, EndReport, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
 use unibus_host::files::{Identity, Root};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
@@ -237,6 +237,36 @@ fn a_new_key_inherits_the_certified_rights_that_its_user_still_has() {
         assert_eq!((certified.is_admin, certified.creates), (false, vec!["kept".parse().unwrap()]));
         assert_eq!(admin.rekey_user(&card).await.unwrap_err().code, ErrorCode::AlreadyExists);
     });
+}
+
+#[test]
+fn one_call_ends_a_key_once_the_caller_vouches_for_what_depends_on_it() {
+    for is_rekey in [false, true] {
+        simulate(async move {
+            let team = Team::start().await;
+            let admin = team.admin.client();
+            let bob = team.user("bob").await;
+            let handle = &bob.identity().handle;
+            admin.set_user_role(handle, UserRole::Admin).await.unwrap();
+            let carol = identity("carol").public_card();
+            bob.client().add_user(&carol, UserRole::Member).await.unwrap();
+            let end = async |is_genuine: bool| {
+                let vouch = |report: &EndReport| is_genuine && report.plan.certificates[0].user == "carol";
+                match is_rekey {
+                    true => team.admin.rekey_user(&new_key("bob").public_card(), vouch).await,
+                    false => team.admin.revoke_user("bob", vouch).await,
+                }
+            };
+
+            let declined = end(false).await.unwrap_err();
+            assert!(declined.message.contains("nobody has vouched"), "{declined}");
+            assert!(admin.list_unended().await.unwrap().contains(handle));
+
+            assert_eq!(end(true).await.unwrap().plan.ends.len(), 1);
+            assert_eq!(admin.list_unended().await.unwrap(), []);
+            assert!(admin.certified(&carol.handle, sha256(&carol.user_key)).await.unwrap().is_some());
+        });
+    }
 }
 
 #[test]
