@@ -11,8 +11,8 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
 use super::messages::ahead::ParallelDecryption;
-use super::messages::reading::Opened;
 use super::sealer::Sealer;
+use super::sealer::reading::Opened;
 use crate::error::refusal::Refusal;
 use crate::transport::warnings;
 use crate::{Error, ErrorCode, Item, Reason, Received, Situation};

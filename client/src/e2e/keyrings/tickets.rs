@@ -12,7 +12,7 @@ use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
 use unibus_trust::Roster;
 
 use super::keyring::{Keyring, LockedKeyring};
-use crate::e2e::messages::reading::session_cache_key;
+use crate::e2e::sealer::reading::session_cache_key;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::error::refusal::Refusal;
 use crate::{Error, Received, RoomKey};

@@ -14,7 +14,7 @@ use super::sessions;
 use crate::e2e::backup::room_keys;
 use crate::e2e::keyrings::giving::KeyringCursor;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
-use crate::e2e::messages::reading::save_inbound_session;
+use crate::e2e::sealer::reading::save_inbound_session;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::key_store::Records;
 use crate::trust::verifier::LookupPurpose;

@@ -11,9 +11,9 @@ use prost::Message as _;
 use unibus_proto::v1::SealedBody;
 
 use super::inbound::{Decrypted, SessionCopy};
-use super::reading::session_cache_key;
 use crate::Received;
 use crate::e2e::sealer::Sealer;
+use crate::e2e::sealer::reading::session_cache_key;
 
 /// The minimum number of messages per thread. Decrypting fewer is faster than starting another thread.
 const MESSAGES_PER_THREAD_MIN: usize = 16;

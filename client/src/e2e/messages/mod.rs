@@ -5,7 +5,6 @@ pub(crate) mod attached;
 mod hash;
 pub(crate) mod inbound;
 pub(crate) mod outbound;
-pub(crate) mod reading;
 pub(crate) mod run;
 pub(crate) mod seen;
 pub(crate) mod signed;

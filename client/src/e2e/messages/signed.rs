@@ -7,7 +7,7 @@ use unibus_proto::v1::MessageSignature;
 use unibus_trust::{Roster, SenderError, ShownMessage, verify_sender};
 
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
-use super::reading::Opened;
+use crate::e2e::sealer::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;

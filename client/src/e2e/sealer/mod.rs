@@ -1,6 +1,7 @@
 //! The type [`Sealer`], which encrypts and decrypts for one device, and its state in memory: verified rosters, pins and
 //! sessions.
 
+pub(super) mod reading;
 pub(super) mod room;
 mod trust;
 
@@ -15,11 +16,11 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
+use self::reading::MissingKey;
 use crate::e2e::keyrings::tickets::KeyringCache;
 use crate::e2e::keyrings::writer::WritingKeyrings;
 use crate::e2e::letters::publishing::ReadersCheck;
 use crate::e2e::messages::inbound::InboundSession;
-use crate::e2e::messages::reading::MissingKey;
 use crate::e2e::messages::signed::SignedRooms;
 use crate::e2e::state::firings::SeenFirings;
 use crate::error::refusal::Refusal;

@@ -10,7 +10,7 @@ use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEAD
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind, StateTerms};
 
-use crate::e2e::messages::reading::Opened;
+use crate::e2e::sealer::reading::Opened;
 use crate::e2e::sealer::{Sealer, SealerState};
 use crate::error::refusal::Refusal;
 use crate::{Error, Position, Received};

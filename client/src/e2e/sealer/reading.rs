@@ -13,11 +13,11 @@ use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceBundle, DeviceLetter, Mail, ReadMailboxResponse, Room, SealedBody, SessionKey};
 use unibus_trust::Roster;
 
-use super::inbound::{Hex, InboundSession, ReportedMessage};
+use super::{Sealer, SealerState};
 use crate::e2e::backup::room_keys;
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::letters::{history, questions};
-use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::messages::inbound::{Hex, InboundSession, ReportedMessage};
 use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;
 use crate::key_store::Records;
