@@ -6,13 +6,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use prost::Message as _;
 use unibus_host::warning::WarningCode;
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
+use super::messages::Opened;
 use super::messages::ahead::ParallelDecryption;
 use super::sealer::Sealer;
-use super::sealer::reading::Opened;
 use crate::error::refusal::Refusal;
 use crate::transport::warnings;
 use crate::{Error, ErrorCode, Item, Reason, Received, Situation};
@@ -38,6 +39,7 @@ pub struct Opener {
     decrypting_ahead: Option<(usize, ParallelDecryption)>,
 }
 
+#[compiled_once]
 impl Opener {
     /// Creates an opener. Nothing is sent yet.
     pub fn new(sealer: Sealer) -> Self {
@@ -103,7 +105,7 @@ impl Opener {
     /// begin with those items.
     pub(crate) async fn open_first(&mut self, items: &[Item], count_max: usize) -> usize {
         if std::mem::take(&mut self.has_cut) {
-            self.sealer.state.lock().await.rooms.drop_all_rosters();
+            self.sealer.forget_rosters().await;
         }
         let (count, ahead) = match self.decrypting_ahead.take() {
             Some((count, ahead)) => (count.min(items.len()), ahead),
@@ -134,6 +136,11 @@ impl Opener {
     ///
     /// Not cancel safe: the future must be driven to its end.
     pub async fn open(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
+        self.open_unboxed(item).await
+    }
+
+    /// Like [`open`](Self::open), without an allocation for the future of each item.
+    pub(crate) async fn open_unboxed(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
         self.room_error = None;
         match item {
             Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
@@ -162,9 +169,9 @@ impl Opener {
 
     async fn open_message(&mut self, message: Received) -> Result<Opened, Error> {
         if !self.is_wildcard.load(Ordering::Relaxed) {
-            return self.sealer.open(message).await;
+            return self.sealer.open_unboxed(message).await;
         }
-        let opened = self.sealer.open(message.clone()).await;
+        let opened = self.sealer.open_unboxed(message.clone()).await;
         match &opened {
             Err(error) if error.has(Reason::NotCertified) => {
                 self.uncertified_room_errors.insert(message.room_id, error.message.clone())
@@ -190,9 +197,7 @@ impl Opener {
         let refusal = match error.code {
             _ if !self.is_wildcard.load(Ordering::Relaxed) => return Err(error),
             // The room needs a key store, which this program lacks.
-            _ if error.situation == Situation::KeyStore && !self.sealer.verifier.is_lasting().await? => {
-                Refusal::KeyPending
-            }
+            _ if error.situation == Situation::KeyStore && !self.sealer.is_lasting().await? => Refusal::KeyPending,
             // The user has lost the room while the item was on its way.
             ErrorCode::RoomNotFound | ErrorCode::RoomClosed => Refusal::KeyPending,
             // The room contradicts a pin or the trust file.

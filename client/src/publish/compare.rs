@@ -238,6 +238,6 @@ impl StoredMessages {
             return Ok(None);
         };
         let Some(sealer) = &self.sealer else { return Ok(Some(message)) };
-        Ok(Box::pin(sealer.open(message)).await?.into_message().ok())
+        Ok(Box::pin(sealer.open_unboxed(message)).await?.into_message().ok())
     }
 }

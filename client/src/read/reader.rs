@@ -347,7 +347,7 @@ async fn decrypt_all_items(sealer: &Sealer, items: Vec<Item>) -> Result<Vec<Open
                 all.push(Opened { message, refusal: None, is_plain: true });
             }
             Item::Message(message) => {
-                let mut opened = sealer.open(message).await?;
+                let mut opened = sealer.open_unboxed(message).await?;
                 if opened.is_plain {
                     plaintext_rooms.insert(opened.message.room_id, opened.message.subject.clone());
                 }

@@ -605,7 +605,7 @@ impl Messages {
             while opened.len() < count
                 && let Some(item) = items.next()
             {
-                match opener.open(item.clone()).await {
+                match opener.open_unboxed(item.clone()).await {
                     Ok((Item::Message(message), Some(refusal))) => {
                         opened.push((Item::Message(Received { body: Bytes::new(), ..message }), Some(refusal)));
                     }

@@ -454,7 +454,7 @@ impl Listener {
             if let (Item::Roster(_), Some(invitations)) = (&item, &self.invitations) {
                 invitations.clear();
             }
-            match self.opener.open(item).await {
+            match self.opener.open_unboxed(item).await {
                 Ok((Item::Message(message), None)) if message.room_id == self.room => {
                     self.unreadable.remove(&message.device);
                     if let Some(heard) = parse_protocol_message(message) {

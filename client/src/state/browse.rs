@@ -55,7 +55,7 @@ impl RoomState {
         count: usize,
     ) -> Result<EntryPage, StateError> {
         let oldest_allowed_versions = match &self.inner.seals {
-            Some(seals) if kind == StateKind::Key => self.inner.bases.of_prefix(seals.sealer(), prefix).await?,
+            Some(seals) if kind == StateKind::Key => self.inner.bases.of_prefix(seals.verifier(), prefix).await?,
             _ => BTreeMap::new(),
         };
         let room_id = self.inner.room.to_bytes();

@@ -121,7 +121,7 @@ impl RoomState {
         let shard = GroupId(found.shard);
         client.core.nodes().note_leader(shard, found.leader);
 
-        let seals = Box::pin(StateSealer::of(sealer, subject, &found)).await?;
+        let seals = Box::pin(sealer.state_sealer(subject, &found)).await?;
         let inner = SharedRoomState {
             client,
             subject: subject.clone(),
@@ -180,7 +180,7 @@ impl RoomState {
 
     async fn read_entry(&self, kind: StateKind, name: &str) -> Result<Option<Entry>, Error> {
         let oldest_allowed_version = match &self.inner.seals {
-            Some(seals) if kind == StateKind::Key => self.inner.bases.of_key(seals.sealer(), name).await?,
+            Some(seals) if kind == StateKind::Key => self.inner.bases.of_key(seals.verifier(), name).await?,
             _ => ValueRank::default(),
         };
         let request = GetStateRequest { room_id: self.inner.room.to_bytes(), kind: kind.into(), name: name.into() };
@@ -260,7 +260,7 @@ impl RoomState {
     /// after a restore of the cluster. The reset also applies to running programs that use the same key store.
     pub async fn accept_older(&self) -> Result<(), Error> {
         match &self.inner.seals {
-            Some(seals) => self.inner.bases.forget(seals.sealer()).await,
+            Some(seals) => self.inner.bases.forget(seals.verifier()).await,
             None => Ok(()),
         }
     }
@@ -309,7 +309,7 @@ impl RoomState {
     /// [`HighestBases::refresh`].
     async fn refresh_rollback_protection(&self) -> Result<u64, Error> {
         match &self.inner.seals {
-            Some(seals) => self.inner.bases.refresh(seals.sealer()).await,
+            Some(seals) => self.inner.bases.refresh(seals.verifier()).await,
             None => Ok(0),
         }
     }
@@ -318,7 +318,7 @@ impl RoomState {
     /// it affects only later programs.
     async fn save_rollback_protection(&self) {
         if let Some(seals) = &self.inner.seals
-            && let Err(error) = self.inner.bases.save(seals.sealer()).await
+            && let Err(error) = self.inner.bases.save(seals.verifier()).await
         {
             let message = format!("the key store could not record which values were seen: {error}");
             self.core().warn(WarningCode::NotSaved.with(message));

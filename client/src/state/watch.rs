@@ -210,7 +210,7 @@ impl Watch {
     pub(super) async fn snapshot(&mut self) -> Result<Snapshot, Error> {
         if let Some(seals) = self.state.inner.seals.as_ref().filter(|_| self.kind == StateKind::Key) {
             self.generation = self.state.refresh_rollback_protection().await?;
-            self.oldest_allowed_versions = self.state.inner.bases.of_prefix(seals.sealer(), &self.prefix).await?;
+            self.oldest_allowed_versions = self.state.inner.bases.of_prefix(seals.verifier(), &self.prefix).await?;
         }
         for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
             let Some((revision, stored)) = self.read_pages().await? else { continue };

@@ -103,7 +103,7 @@ pub(super) enum Delivery {
 type Opened = (Received, Option<Refusal>);
 
 pub(super) async fn open_message(opener: &mut Opener, message: Received) -> Result<Opened, Error> {
-    match opener.open(Item::Message(message)).await? {
+    match opener.open_unboxed(Item::Message(message)).await? {
         (Item::Message(message), None) => Ok((message, None)),
         (Item::Message(message), refusal) => Ok((Received { body: Bytes::new(), ..message }, refusal)),
         _ => unreachable!("a message opens as a message"),

@@ -16,7 +16,6 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{BackedUpKey, KeyBackup, RoomKey};
 use zeroize::Zeroizing;
 
-use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
 use crate::e2e::messages::inbound::InboundSession;
 use crate::transport::platform::{SharedPlatform, random};
 
@@ -145,8 +144,13 @@ impl RecoveryKey {
     }
 
     /// Encrypts the secret of a keyring with this recovery key, as an entry of the user's key backup.
-    pub(crate) fn seal_keyring(&self, of: BackupSlot<'_>, keyring: &Keyring, nonce: [u8; NONCE_BYTES]) -> BackedUpKey {
-        let room_id = keyring.terms().room_id.clone();
+    pub(crate) fn seal_keyring(
+        &self,
+        of: BackupSlot<'_>,
+        keyring: &KeyringEntry,
+        nonce: [u8; NONCE_BYTES],
+    ) -> BackedUpKey {
+        let room_id = keyring.room_id.clone();
         let key = RoomKey { room_id, key: Bytes::from_owner(keyring.secret.clone()), ..RoomKey::default() };
         BackedUpKey { is_keyring: true, ..self.seal_key(of, 0, &key, nonce) }
     }
@@ -169,7 +173,7 @@ impl RecoveryKey {
 
     /// Decrypts a keyring's secret from the backup. Returns `None` unless it was encrypted with this recovery key for
     /// this user, backup version and id.
-    pub(crate) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<KeyringSecret> {
+    pub(crate) fn open_keyring(&self, user: &Handle, version: u64, key: &BackedUpKey) -> Option<Zeroizing<[u8; 32]>> {
         self.open_key(user, version, key)?.key[..].try_into().ok().map(Zeroizing::new)
     }
 
@@ -184,6 +188,13 @@ impl RecoveryKey {
             .ok()?;
         RoomKey::decode(&plain[..]).ok()
     }
+}
+
+/// What a key backup holds of a keyring.
+pub(crate) struct KeyringEntry {
+    pub id: [u8; 32],
+    pub room_id: Bytes,
+    pub secret: Zeroizing<[u8; 32]>,
 }
 
 /// Identifies an entry of a key backup. The entry's encryption authenticates these fields, so a node cannot move the

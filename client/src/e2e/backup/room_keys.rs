@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 use unibus_host::warning::WarningCode;
 use unibus_proto::signed::SignatureError;
 use unibus_proto::v1::{BackedUpKey, DeviceEnd, KeyBackup, ReadBackupResponse, Signed};
+use zeroize::Zeroizing;
 
-use super::recovery_key::{BackupSlot, RecoveryKey};
-use crate::e2e::keyrings::giving::KeyringCursor;
-use crate::e2e::keyrings::keyring::{Keyring, KeyringSecret};
+use super::recovery_key::{BackupSlot, KeyringEntry, RecoveryKey};
 use crate::e2e::messages::inbound::{Hex, InboundSession};
-use crate::e2e::sealer::Sealer;
-use crate::e2e::sealer::reading::save_inbound_session;
+use crate::e2e::messages::inbound_sessions::save_inbound_session;
+use crate::e2e::timeout::with_short_timeout;
 use crate::key_store::Records;
 use crate::transport::platform::random;
-use crate::{Ending, Error, ErrorCode};
+use crate::trust::verifier::Verifier;
+use crate::{Client, Ending, Error, ErrorCode};
 
 const BACKUP_RECORD_NAME: &str = "backup";
 /// The maximum number of keys that one request adds to a backup.
@@ -25,7 +25,7 @@ const EXPOSED_BACKUP: &str = "a device was revoked after the key backup began, a
 
 /// The key store's record of the backup to which this device adds its keys.
 #[derive(Serialize, Deserialize)]
-struct LocalBackupState {
+pub(crate) struct LocalBackupState {
     version: u64,
     key: RecoveryKey,
     /// The session keys that are not in the key backup yet, each given as the name of its record in the local key
@@ -40,6 +40,12 @@ struct LocalBackupState {
     /// True once a later revocation is known. The revoked device may have the recovery key, so no keys are added.
     #[serde(default)]
     is_exposed: bool,
+}
+
+impl LocalBackupState {
+    pub fn version(&self) -> u64 {
+        self.version
+    }
 }
 
 /// The local record that a keyring (a secret that protects a room's message keys) is in the user's key backup. It
@@ -104,8 +110,8 @@ pub(crate) fn queue_for_backup(records: &mut Records<'_>, record_name: &str) -> 
     Ok(())
 }
 
-fn is_backed_up(records: &Records<'_>, keyring: &Keyring, version: u64) -> Result<bool, Error> {
-    Ok(records.get::<BackedUpKeyring>(&keyring_record_name(&keyring.id()))?.is_some_and(|kept| kept.version == version))
+fn is_backed_up(records: &Records<'_>, keyring: &KeyringEntry, version: u64) -> Result<bool, Error> {
+    Ok(records.get::<BackedUpKeyring>(&keyring_record_name(&keyring.id))?.is_some_and(|kept| kept.version == version))
 }
 
 /// Saves the secret of a restored keyring, and returns whether the store lacked it.
@@ -113,7 +119,7 @@ fn save_restored_keyring(
     records: &mut Records<'_>,
     sealed: &BackedUpKey,
     version: u64,
-    secret: &KeyringSecret,
+    secret: &Zeroizing<[u8; 32]>,
 ) -> Result<bool, Error> {
     let record_name = keyring_record_name(&sealed.session_id);
     let is_new = records.get::<BackedUpKeyring>(&record_name)?.is_none();
@@ -121,7 +127,17 @@ fn save_restored_keyring(
     Ok(is_new)
 }
 
-impl Sealer {
+/// This device's access to its user's key backup. All its state is in the key store, which the device's programs share.
+pub(crate) struct RoomKeyBackup {
+    client: Client,
+    verifier: Verifier,
+}
+
+impl RoomKeyBackup {
+    pub(crate) fn new(verifier: Verifier) -> Self {
+        Self { client: verifier.client().clone(), verifier }
+    }
+
     /// Fetches the user's key backup and verifies the user's signature on it. Returns the backup's description, its
     /// first page of keys, and a flag that is true if the backup was made under a user key that has since been
     /// replaced.
@@ -150,26 +166,25 @@ impl Sealer {
         }
     }
 
-    /// Returns the state of the user's key backup, or `None` if the user has none.
-    pub async fn backup(&self) -> Result<Option<BackupStatus>, Error> {
+    /// Returns the state of the user's key backup, or `None` if the user has none. Of the keys that are missing, it
+    /// counts only those of sessions.
+    pub(crate) async fn status(&self) -> Result<Option<BackupStatus>, Error> {
         let Some((backup, answer, of_earlier_key)) = self.fetch_verified_backup().await? else { return Ok(None) };
-        let kept = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?;
+        let kept = self.load_local_state().await?;
         let kept = kept.filter(|kept| kept.version == backup.version);
-        let keyrings = if kept.is_some() { self.find_keyrings_to_back_up(backup.version).await?.len() } else { 0 };
+
         Ok(Some(BackupStatus {
             version: backup.version,
             created_ms: backup.created_ms,
             keys: answer.keys,
-            missing: kept.as_ref().map(|kept| kept.missing.len() + keyrings),
+            missing: kept.as_ref().map(|kept| kept.missing.len()),
             trouble: kept.and_then(|kept| if kept.is_exposed { Some(EXPOSED_BACKUP.into()) } else { kept.trouble }),
             of_earlier_key,
         }))
     }
 
-    /// Begins a new key backup, which replaces the previous one, and adds all keys of this device. Returns the recovery
-    /// key. Only this device's key store keeps a copy, in order to add new keys: if the recovery key is lost, so is the
-    /// backup. Needs the user key.
-    pub async fn begin_backup(&self) -> Result<RecoveryKey, Error> {
+    /// Begins a new, empty key backup on the nodes, and returns its description and its recovery key.
+    pub(crate) async fn begin(&self) -> Result<(KeyBackup, RecoveryKey), Error> {
         let identity = self.client.identity();
         let signer = self.client.user_signer()?;
         self.check_store_for_backup().await?;
@@ -180,8 +195,7 @@ impl Sealer {
         let backup =
             KeyBackup { revoked_devices, ..key.describe_backup(&identity.handle, version, platform.wall_ms()) };
         self.client.begin_backup(Signed::sign(self.client.cluster_id(), &backup, &[signer])).await?;
-        self.start_adding_to_backup(&backup, &key).await?;
-        Ok(key)
+        Ok((backup, key))
     }
 
     /// Fails unless the key store is on disk. It must keep the recovery key and the restored keys after the program
@@ -197,8 +211,9 @@ impl Sealer {
         })
     }
 
-    /// Makes this device add its keys to the backup from now on.
-    async fn start_adding_to_backup(&self, backup: &KeyBackup, key: &RecoveryKey) -> Result<(), Error> {
+    /// Makes this device add its keys to the backup from now on. Returns false if it adds none, because a revoked
+    /// device may have the recovery key.
+    pub(crate) async fn start_adding(&self, backup: &KeyBackup, key: &RecoveryKey) -> Result<bool, Error> {
         let KeyBackup { version, revoked_devices, .. } = *backup;
         self.verifier
             .change(|records| {
@@ -210,7 +225,7 @@ impl Sealer {
                 Ok(())
             })
             .await?;
-        if self.note_revocations(false).await? { Ok(()) } else { self.update_backup().await }
+        Ok(!self.note_revocations(false).await?)
     }
 
     async fn count_revoked_devices(&self) -> Result<u32, Error> {
@@ -221,8 +236,7 @@ impl Sealer {
     /// Returns whether this device adds no more keys to its backup, because a device was revoked after the backup
     /// began. `is_revoking` says that the caller has just revoked one.
     async fn note_revocations(&self, is_revoking: bool) -> Result<bool, Error> {
-        let Some(kept) = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?
-        else {
+        let Some(kept) = self.load_local_state().await? else {
             return Ok(false);
         };
         if kept.is_exposed {
@@ -251,7 +265,7 @@ impl Sealer {
 
     /// Returns whether a revoked device may have the recovery key of the user's key backup, or `None` if the user has no
     /// backup.
-    pub(crate) async fn is_backup_exposed(&self, ending: &Ending) -> Result<Option<bool>, Error> {
+    pub(crate) async fn is_exposed_by(&self, ending: &Ending) -> Result<Option<bool>, Error> {
         let Some((backup, _, of_earlier_key)) = self.fetch_verified_backup().await? else { return Ok(None) };
         let is_revoking = matches!(ending, Ending::Devices(_));
         let count = self.count_revoked_devices().await?;
@@ -268,59 +282,54 @@ impl Sealer {
         self.client.put_backup(version, keys).await.map(drop)
     }
 
-    /// Uploads all keys that this device can decrypt to the user's key backup, if this device has begun or restored
-    /// one. Without this call, a room's keyring is uploaded only when the device reads or publishes a message that uses
-    /// it.
-    #[doc(hidden)]
-    pub async fn update_backup(&self) -> Result<(), Error> {
-        self.back_up_sessions().await?;
-        let Some(kept) = self.verifier.read(|records| records.get::<LocalBackupState>(BACKUP_RECORD_NAME)).await?
-        else {
-            return Ok(());
+    /// Loads the record of the backup to which this device adds its keys, if there is one.
+    pub(crate) async fn load_local_state(&self) -> Result<Option<LocalBackupState>, Error> {
+        self.verifier.read(|records| records.get(BACKUP_RECORD_NAME)).await
+    }
+
+    /// Returns those of `keyrings` that this device has not added to the backup with this `version`.
+    pub(crate) async fn select_missing(
+        &self,
+        keyrings: Vec<KeyringEntry>,
+        version: u64,
+    ) -> Result<Vec<KeyringEntry>, Error> {
+        let select = |records: &Records<'_>| {
+            let mut missing = Vec::new();
+            for keyring in keyrings {
+                missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
+            }
+            Ok(missing)
         };
-        for part in self.find_keyrings_to_back_up(kept.version).await?.chunks(KEYS_PER_REQUEST) {
-            self.upload_keyrings_to_backup(&kept, part.iter().collect()).await?;
+        self.verifier.read(select).await
+    }
+
+    /// Adds any number of keyrings to the backup that `kept` describes.
+    pub(crate) async fn add_keyrings(&self, kept: &LocalBackupState, keyrings: &[KeyringEntry]) -> Result<(), Error> {
+        for part in keyrings.chunks(KEYS_PER_REQUEST) {
+            self.upload_keyrings_to_backup(kept, part).await?;
         }
         Ok(())
     }
 
-    /// Returns the keyrings that this device can open and has not added to the backup with this `version`.
-    async fn find_keyrings_to_back_up(&self, version: u64) -> Result<Vec<Keyring>, Error> {
-        let mut missing = Vec::new();
-        for room in self.client.list_rooms(None).await? {
-            let Some((id, _)) = self.verify_room_with_keyrings(&room).await? else { continue };
-            let mut cursor = KeyringCursor::new(id);
-            while let Some(keyrings) = self.fetch_next_keyrings(&mut cursor).await? {
-                self.verifier
-                    .read(|records| {
-                        for keyring in keyrings {
-                            missing.extend((!is_backed_up(records, &keyring, version)?).then_some(keyring));
-                        }
-                        Ok(())
-                    })
-                    .await?;
-            }
-        }
-        Ok(missing)
-    }
-
-    /// Adds a keyring to the key backup, if this device has one. A failure is only logged, and [`backup`](Self::backup)
-    /// then counts the keyring as missing.
-    pub(crate) async fn back_up_keyring(&self, keyring: &Keyring) {
+    /// Adds a keyring to the key backup, if this device has one. A failure is only logged, and the status
+    /// of the backup then counts the keyring as missing.
+    pub(crate) async fn back_up_keyring(&self, keyring: &KeyringEntry) {
         let lacking = |records: &Records<'_>| match records.get::<LocalBackupState>(BACKUP_RECORD_NAME)? {
             Some(kept) if !is_backed_up(records, keyring, kept.version)? => Ok(Some(kept)),
             _ => Ok(None),
         };
         let Ok(Some(kept)) = self.verifier.read(lacking).await else { return };
-        if let Err(error) = self.with_short_timeout(self.upload_keyrings_to_backup(&kept, vec![keyring])).await {
+        if let Err(error) =
+            with_short_timeout(&self.client, self.upload_keyrings_to_backup(&kept, std::slice::from_ref(keyring))).await
+        {
             tracing::debug!(code = %error.code, "a keyring is backed up later");
         }
     }
 
-    async fn upload_keyrings_to_backup(&self, kept: &LocalBackupState, keyrings: Vec<&Keyring>) -> Result<(), Error> {
+    async fn upload_keyrings_to_backup(&self, kept: &LocalBackupState, keyrings: &[KeyringEntry]) -> Result<(), Error> {
         let version = kept.version;
-        let seal = |keyring: &&Keyring| {
-            let of = BackupSlot { user: &self.client.identity().handle, version, session_id: &keyring.id() };
+        let seal = |keyring: &KeyringEntry| {
+            let of = BackupSlot { user: &self.client.identity().handle, version, session_id: &keyring.id };
             kept.key.seal_keyring(of, keyring, random(&self.client.core.platform))
         };
         let keys = keyrings.iter().map(seal).collect();
@@ -328,10 +337,8 @@ impl Sealer {
         self.verifier
             .change(|records| {
                 for keyring in keyrings {
-                    records.put(
-                        &keyring_record_name(&keyring.id()),
-                        &BackedUpKeyring { version, secret: *keyring.secret },
-                    );
+                    records
+                        .put(&keyring_record_name(&keyring.id), &BackedUpKeyring { version, secret: *keyring.secret });
                 }
                 Ok(())
             })
@@ -340,13 +347,13 @@ impl Sealer {
 
     /// Loads the secret of the keyring `id` from the local key store, which has it only if the keyring was backed up or
     /// restored from the key backup.
-    pub(crate) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<KeyringSecret>, Error> {
+    pub(crate) async fn load_restored_secret(&self, id: &[u8; 32]) -> Result<Option<Zeroizing<[u8; 32]>>, Error> {
         let kept: Option<BackedUpKeyring> = self.verifier.read(|records| records.get(&keyring_record_name(id))).await?;
         Ok(kept.map(|kept| kept.secret.into()))
     }
 
     /// Uploads the session keys that the backup lacks. A failed upload is not returned as an error:
-    /// [`backup`](Self::backup) reports it, and the next new key triggers another attempt.
+    /// [`status`](Self::status) reports it, and the next new key triggers another attempt.
     pub(crate) async fn back_up_sessions(&self) -> Result<(), Error> {
         while let Some(UploadBatch { version, keys, record_names }) =
             self.verifier.read(|records| self.next_upload_batch(records)).await?
@@ -391,9 +398,8 @@ impl Sealer {
         Ok(Some(UploadBatch { version: kept.version, keys, record_names }))
     }
 
-    /// Restores the keys in the user's backup to this device. From then on, this device also adds its own keys to that
-    /// backup.
-    pub async fn restore_backup(&self, key: &RecoveryKey) -> Result<Restored, Error> {
+    /// Saves the keys of the user's backup in the key store, and returns the backup's description with their counts.
+    pub(crate) async fn restore(&self, key: &RecoveryKey) -> Result<(KeyBackup, Restored), Error> {
         let handle = &self.client.identity().handle;
         let missing = || Error::new(ErrorCode::Invalid, format!("{handle} has no backup"));
         let (backup, mut answer, of_earlier_key) = self.fetch_verified_backup().await?.ok_or_else(missing)?;
@@ -431,18 +437,6 @@ impl Sealer {
                 .await?;
             answer = self.client.fetch_backup_page(&last, true).await?;
         }
-        // Sessions that are already open may now reach further back.
-        self.flush().await?;
-        {
-            let mut state = self.state.lock().await;
-            state.inbound_sessions.clear();
-            state.missing_keys.clear();
-            state.keyring_cache = Default::default();
-            state.read_ranges.clear();
-        }
-        if !of_earlier_key {
-            self.start_adding_to_backup(&backup, key).await?;
-        }
-        Ok(restored)
+        Ok((backup, restored))
     }
 }

@@ -9,8 +9,8 @@ use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Room, Signed};
 use unibus_trust::{ReaderKey, Roster};
 
+use super::Keyrings;
 use super::keyring::{Keyring, KeyringWrapper, LockedKeyring};
-use crate::e2e::sealer::Sealer;
 use crate::rpc::rooms::is_guest_in;
 use crate::transport::nodes::Target;
 use crate::trust::rooms::VerifiedRooms;
@@ -65,7 +65,7 @@ pub(crate) struct KeyringCursor {
     invitation: Option<SigningKey>,
     /// For each keyring that this device has failed to decrypt so far, the hash of the room's newest membership event
     /// at the time when the keyring was made.
-    pub unopened_roster_events: Vec<[u8; 32]>,
+    pub(super) unopened_roster_events: Vec<[u8; 32]>,
 }
 
 impl KeyringCursor {
@@ -87,7 +87,7 @@ fn is_and_was_member(roster: &Roster, user: &Handle, event: &[u8; 32], earlier_k
     roster.member_key_after(user, event).is_some_and(|key| earlier_key || key == current)
 }
 
-impl Sealer {
+impl Keyrings {
     /// Fetches the next page of keyrings, and returns those that this device can open. Returns `None` after the last
     /// page.
     pub(crate) async fn fetch_next_keyrings(&self, cursor: &mut KeyringCursor) -> Result<Option<Vec<Keyring>>, Error> {
@@ -144,8 +144,8 @@ impl Sealer {
     }
 
     /// Gives another device of this user every keyring that this device can open, in all rooms, so that the other
-    /// device can read messages from before it was added. Repeating the call is harmless.
-    pub async fn share_keyrings(&self, device: DeviceId) -> Result<SharedKeyrings, Error> {
+    /// device can read messages from before it was added.
+    pub(crate) async fn share_keyrings(&self, device: DeviceId) -> Result<SharedKeyrings, Error> {
         let sibling = [self.fetch_own_device_reader_key(device).await?];
         let own = &self.client.identity().handle;
         let fingerprint = sha256(self.client.identity().user_key.as_bytes());
@@ -164,7 +164,7 @@ impl Sealer {
         Ok(shared)
     }
 
-    /// Verifies a room from a listing, like [`verify_listed_encrypted`](Self::verify_listed_encrypted). Also returns
+    /// Verifies a room from a listing, like [`verify_listed_encrypted`](Verifier::verify_listed_encrypted). Also returns
     /// `None` if the room cannot have keyrings (keys stored on the nodes), or if this user may not read them.
     pub(crate) async fn verify_room_with_keyrings(
         &self,
@@ -244,8 +244,7 @@ impl Sealer {
     /// Gives a reinstated user the encryption keys for stored values, for schedules, and for the messages from their
     /// time as a member. It covers all rooms with keyrings that the user shares with the caller. Repeating it is
     /// harmless. For a user with a new key, see [`Unibus::readmit`](crate::Unibus::readmit).
-    #[doc(hidden)]
-    pub async fn share_with_returned(&self, user: &Handle) -> Result<ReturnedKeys, Error> {
+    pub(crate) async fn share_with_returned(&self, user: &Handle) -> Result<ReturnedKeys, Error> {
         let mut keys = ReturnedKeys::default();
         for room in self.client.list_rooms(None).await? {
             match Box::pin(self.give_keyrings_to_reinstated(&room, user)).await {

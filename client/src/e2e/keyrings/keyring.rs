@@ -23,8 +23,9 @@ use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, PreKeyMessage, SessionConfig};
 use zeroize::Zeroizing;
 
-use crate::e2e::letters::olm::account_for_wraps;
+use crate::e2e::backup::recovery_key::KeyringEntry;
 use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::olm_keys::account_for_wraps;
 use crate::error::refusal::Refusal;
 
 const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
@@ -203,6 +204,11 @@ impl Keyring {
     /// Returns the keyring's signed terms: its room, its writer, and the roster and readers for which it was made.
     pub fn terms(&self) -> &KeyringTerms {
         &self.locked.verified.terms
+    }
+
+    /// Returns what the user's key backup holds of this keyring.
+    pub fn to_backup_entry(&self) -> KeyringEntry {
+        KeyringEntry { id: self.id(), room_id: self.terms().room_id.clone(), secret: self.secret.clone() }
     }
 
     /// Encrypts the body of a key, a lock or a schedule, and binds it to the entry's kind and name.

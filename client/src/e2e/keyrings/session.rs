@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
+use super::Keyrings;
 use super::writer::WritingKeyring;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::messages::run::{RUN_MESSAGES_MIN, seal_run_messages};
 use crate::e2e::messages::seen::SessionPlace;
-use crate::e2e::sealer::room::RoomSealer;
 use crate::message::outgoing::Outgoing;
-use crate::transport::platform::random;
+use crate::transport::platform::{SharedPlatform, random};
 use crate::{Error, Message};
 
 /// The maximum number of messages in one in-memory session. Readers remember each message to detect replays, and can
@@ -32,6 +33,7 @@ pub(crate) const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An in-memory session for encrypting messages. Its key reaches the readers as a ticket, that is, encrypted with the
 /// writer's keyring.
 pub(crate) struct KeyringSession {
+    room: RoomId,
     writer: Arc<WritingKeyring>,
     /// The monotonic time at which the key store was last checked for a newer roster.
     store_checked_at: Duration,
@@ -45,18 +47,19 @@ pub(crate) struct KeyringSession {
     sealed_count: u32,
 }
 
-impl RoomSealer {
-    /// Begins an encryption session that is kept only in memory, and whose key is encrypted with this device's keyring
-    /// for the room. Returns `None` if the room has no keyrings.
-    pub async fn begin_session(&self, is_stored: bool, now_ms: u64) -> Result<Option<KeyringSession>, Error> {
-        let Some(writer) = self.sealer.current_writing_keyring(self.room).await? else { return Ok(None) };
+impl Keyrings {
+    /// Begins an encryption session that is kept only in memory, and whose key is encrypted with the keyring of
+    /// `writer`.
+    pub fn begin_session(&self, writer: Arc<WritingKeyring>, is_stored: bool, now_ms: u64) -> KeyringSession {
+        let room = writer.keyring.locked.verified.room;
 
-        let client = &self.sealer.client;
+        let client = &self.client;
         let terms = writer.keyring.terms();
         let roster = (terms.epoch, terms.roster_hash.clone());
-        let outbound = OutboundSession::for_epoch(client.identity(), client.cluster_id(), self.room, roster, now_ms);
+        let outbound = OutboundSession::for_epoch(client.identity(), client.cluster_id(), room, roster, now_ms);
         let ticket = writer.keyring.seal_ticket(&outbound.id(), &outbound.key(), random(&client.core.platform));
-        Ok(Some(KeyringSession {
+        KeyringSession {
+            room,
             keyring_id: Bytes::copy_from_slice(&writer.keyring.id()),
             writer,
             store_checked_at: client.core.platform.now(),
@@ -65,15 +68,15 @@ impl RoomSealer {
             ticket,
             is_stored,
             sealed_count: 0,
-        }))
+        }
     }
 
     /// Makes the session unusable if another program of this device has seen a newer roster. Checks
     /// at most once per [`STORE_CHECK_INTERVAL`].
     pub async fn recheck_session(&self, session: &mut KeyringSession) -> Result<(), Error> {
-        let now = self.sealer.client.core.platform.now();
+        let now = self.client.core.platform.now();
         if now - session.store_checked_at >= STORE_CHECK_INTERVAL {
-            self.sealer.retire_keyring_if_outdated(self.room, &session.writer).await?;
+            self.retire_keyring_if_outdated(session.room, &session.writer).await?;
             session.store_checked_at = now;
         }
         Ok(())
@@ -82,29 +85,30 @@ impl RoomSealer {
     /// Discards an encryption session after the nodes have refused its messages as encrypted for outdated readers. The
     /// next session then uses a new keyring.
     pub fn retire_session(&self, session: KeyringSession) {
-        self.sealer.writers.retire(self.room, &session.writer);
+        self.writers.retire(session.room, &session.writer);
     }
+}
 
+impl KeyringSession {
     /// Encrypts one message, or several as a run. Returns the
     /// encrypted messages with their places in the session.
     pub fn seal(
-        &self,
-        session: &mut KeyringSession,
+        &mut self,
+        platform: &SharedPlatform,
         plaintexts: &[&Outgoing],
         now_ms: u64,
     ) -> Vec<(Outgoing, SessionPlace)> {
-        let platform = &self.sealer.client.core.platform;
-        let index = session.outbound.next_index();
+        let index = self.outbound.next_index();
         let bodies = if plaintexts.len() < RUN_MESSAGES_MIN {
             let Message { headers, body } = &plaintexts[0].message;
             let body = SplitBody::of(platform, body.clone());
-            vec![session.outbound.seal(&session.author, self.room, headers, body, now_ms)]
+            vec![self.outbound.seal(&self.author, self.room, headers, body, now_ms)]
         } else {
             let mut salts = vec![[0; 16]; plaintexts.len()];
             platform.fill_random(salts.as_flattened_mut());
             let salted: Vec<_> = plaintexts.iter().map(|plaintext| &plaintext.message).zip(salts).collect();
             let (run, bodies) = seal_run_messages(random(platform), &salted);
-            let head = session.outbound.seal_head(&session.author, self.room, run, now_ms);
+            let head = self.outbound.seal_head(&self.author, self.room, run, now_ms);
             bodies
                 .into_iter()
                 .map(|body| SealedBody { attached: body.attached, run: body.run, ..head.clone() })
@@ -112,13 +116,11 @@ impl RoomSealer {
         };
 
         let finish = |(position, (plaintext, body)): (u32, (&&Outgoing, SealedBody))| {
-            (plaintext.with_body(session.add_keys(body).encode_to_vec()), SessionPlace { index, position })
+            (plaintext.with_body(self.add_keys(body).encode_to_vec()), SessionPlace { index, position })
         };
         (0..).zip(plaintexts.iter().zip(bodies)).map(finish).collect()
     }
-}
 
-impl KeyringSession {
     /// Adds the fields with which readers find the session's key to its next message.
     fn add_keys(&mut self, sealed: SealedBody) -> SealedBody {
         self.sealed_count += 1;

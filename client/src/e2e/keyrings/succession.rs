@@ -5,9 +5,9 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
 use unibus_trust::Roster;
 
+use super::Keyrings;
 use super::giving::{KeyringCursor, roster_event_of};
 use super::keyring::Keyring;
-use crate::e2e::sealer::Sealer;
 use crate::trust::rooms::VerifiedRooms;
 use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode};
@@ -18,12 +18,11 @@ fn successor_gets_keyring(roster: &Roster, from: &Handle, event: &[u8; 32]) -> b
     roster.was_member_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
 }
 
-impl Sealer {
+impl Keyrings {
     /// Returns whether the consumers of the user `from` may have unfinished jobs that the user `to` could not decrypt
     /// after taking over from `from`. An example is a job from before `from` became a member. The answer is not
     /// verified, so use it only to ask a person, and never to [share keys](Self::share_all_history) automatically.
-    #[doc(hidden)]
-    pub async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
+    pub(crate) async fn has_outside_jobs(&self, subject: &Subject, from: &Handle, to: &Handle) -> Result<bool, Error> {
         let found = self.client.room(subject).await?;
         let mut rooms = VerifiedRooms::default();
         let Some(room) = self.verifier.verify_room(&mut rooms, subject, &found, LookupPurpose::Read).await? else {
@@ -47,8 +46,7 @@ impl Sealer {
     /// Gives a member all keyrings of a room that this device can open, even if the room does not share its history.
     /// The caller must be an admin of the room. Returns false if some keys were not passed on. Repeating it is
     /// harmless.
-    #[doc(hidden)]
-    pub async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
+    pub(crate) async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
         let (_, members) = Box::pin(self.verifier.room_with_members(subject)).await?;
         let role_of = |user: &Handle| members.iter().find(|member| member.user == user.as_str()).map(RoomMember::role);
         if role_of(&self.client.identity().handle) != Some(RoomRole::Admin) {

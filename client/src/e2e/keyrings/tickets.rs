@@ -2,29 +2,24 @@
 //! for this device, and the keyring decrypts the ticket with the session's key. All keys stay in bounded caches in
 //! memory.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_proto::id::RoomId;
-use unibus_proto::v1::{GetKeyringRequest, SealedBody, StoredKeyring};
+use unibus_proto::v1::{GetKeyringRequest, SealedBody};
 use unibus_trust::Roster;
 
-use super::keyring::{Keyring, LockedKeyring};
-use crate::e2e::sealer::reading::session_cache_key;
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::Keyrings;
+use super::keyring::Keyring;
+use crate::e2e::messages::inbound_sessions::InboundSessions;
 use crate::error::refusal::Refusal;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, Received, RoomKey};
 
 /// The maximum number of keyrings that a reader caches. The same limit applies to the keyrings that it failed to open.
 const CACHED_KEYRINGS_MAX: usize = 1_024;
-/// The maximum number of sessions that a reader caches. With [`SEEN_MESSAGES_MAX`] remembered messages they take about
-/// 20 MiB. The replay of a message is detected only while its session is cached.
-const CACHED_SESSIONS_MAX: usize = 4_096;
-const SEEN_MESSAGES_MAX: usize = 250_000;
-/// The size of the session cache is checked each time that this many messages were decrypted.
-const MESSAGES_PER_EVICTION_CHECK: usize = 1_024;
 /// The minimum time before a keyring that could not be opened is fetched again.
 const KEYRING_REFETCH_DELAY: Duration = Duration::from_secs(1);
 /// The time for which a new member waits for the keys of a room's shared history, once per membership. The admin shares
@@ -35,40 +30,15 @@ const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// of earlier messages. It is [`SHARED_HISTORY_TIMEOUT`] plus ten seconds for clock skew.
 const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 
-/// A reader's cache of keyrings (the secrets that decrypt session keys). It also tracks which cached sessions came from
-/// keyrings, so that the oldest can be evicted.
-#[derive(Default)]
-pub(crate) struct KeyringCache {
+/// The keyrings that one reader has opened, with which it decrypts session keys and a room's state.
+pub(crate) struct KeyringReader {
+    shared: Arc<Keyrings>,
     keyrings: BTreeMap<[u8; 32], Arc<Keyring>>,
     /// The ids of the keyrings that could not be opened, each with the monotonic time of the last attempt.
     unopened_keyrings: BTreeMap<[u8; 32], Duration>,
     /// For each room that this user has just joined: the sequence of the join, and the deadline of the wait for the
     /// shared history.
     shared_history_deadlines: BTreeMap<RoomId, (u64, Duration)>,
-    /// Identifies the cached sessions whose keys were decrypted with a keyring, oldest first, in order to evict them.
-    sessions: VecDeque<Vec<u8>>,
-    messages_opened: usize,
-    has_evicted_sessions: bool,
-}
-
-impl SealerState {
-    /// Counts one decrypted message. Every [`MESSAGES_PER_EVICTION_CHECK`] messages, evicts the oldest sessions if the
-    /// session cache exceeds its limits.
-    pub(crate) fn count_message_and_evict_sessions(&mut self) {
-        let KeyringCache { sessions, messages_opened, has_evicted_sessions, .. } = &mut self.keyring_cache;
-        *messages_opened += 1;
-        if !messages_opened.is_multiple_of(MESSAGES_PER_EVICTION_CHECK) {
-            return;
-        }
-        let mut seen: usize =
-            sessions.iter().filter_map(|name| self.inbound_sessions.get(name)).map(|it| it.seen_count()).sum();
-        while (sessions.len() > CACHED_SESSIONS_MAX || seen > SEEN_MESSAGES_MAX)
-            && let Some(oldest) = sessions.pop_front()
-        {
-            seen -= self.inbound_sessions.remove(&oldest).map_or(0, |session| session.seen_count());
-            *has_evicted_sessions = true;
-        }
-    }
 }
 
 fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
@@ -79,52 +49,63 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
     map.insert(id, value);
 }
 
-impl Sealer {
+impl KeyringReader {
+    pub(crate) fn new(shared: Arc<Keyrings>) -> Self {
+        Self {
+            shared,
+            keyrings: BTreeMap::new(),
+            unopened_keyrings: BTreeMap::new(),
+            shared_history_deadlines: BTreeMap::new(),
+        }
+    }
+
     /// Loads the session of a message by decrypting its ticket (the session key, encrypted with a keyring). Returns the
     /// refusal if that is not possible.
     pub(crate) async fn load_session_from_ticket(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        rooms: &mut VerifiedRooms,
+        sessions: &mut InboundSessions,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(), Refusal>, Error> {
-        let mut found = self.find_ticket(state, message, sealed).await?;
+        let mut found = self.find_ticket(message, sealed).await?;
         while matches!(found, Err(Refusal::KeyPending))
-            && self.may_still_receive_keyring(state, message, sealed).await?
+            && self.may_still_receive_keyring(rooms, message, sealed).await?
         {
-            self.client.core.platform.sleep(HISTORY_POLL_INTERVAL).await;
-            state.keyring_cache.unopened_keyrings.remove(&sealed.keyring_id[..]);
-            found = self.find_ticket(state, message, sealed).await?;
+            self.shared.client.core.platform.sleep(HISTORY_POLL_INTERVAL).await;
+            self.unopened_keyrings.remove(&sealed.keyring_id[..]);
+            found = self.find_ticket(message, sealed).await?;
         }
-        Ok(found.and_then(|(keyring, ticket)| self.load_session(state, message, sealed, (&keyring, &ticket))))
+        Ok(found.and_then(|(keyring, ticket)| self.load_session(sessions, message, sealed, (&keyring, &ticket))))
     }
 
     /// Returns whether it is worth waiting for the missing keyring of a message, because this user has just joined the
     /// room and the admin may still be sharing the keys of earlier messages.
     async fn may_still_receive_keyring(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        rooms: &mut VerifiedRooms,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<bool, Error> {
         let room = message.room_id;
-        let own = self.client.identity().handle.as_str();
+        let Keyrings { client, verifier, .. } = &*self.shared;
+        let own = client.identity().handle.as_str();
         let is_shared = |roster: &&Roster| roster.shares_history_at(message.sequence.0);
-        let Some(roster) = state.rooms.roster(room).filter(is_shared) else { return Ok(false) };
+        let Some(roster) = rooms.roster(room).filter(is_shared) else { return Ok(false) };
         // A user who returns to a room gets its earlier messages before the event that has added them again.
         let has_left = roster.latest_join_of(own).is_some() && roster.role_and_key_at(own, u64::MAX).is_none();
         if has_left || sealed.epoch > roster.epoch() {
-            self.verifier.read_roster(&mut state.rooms, room).await?;
+            verifier.read_roster(rooms, room).await?;
         }
 
-        let Some((since, joined_ms)) = state.rooms.roster(room).and_then(|roster| roster.latest_join_of(own)) else {
+        let Some((since, joined_ms)) = rooms.roster(room).and_then(|roster| roster.latest_join_of(own)) else {
             return Ok(false);
         };
-        let platform = &self.client.core.platform;
+        let platform = &client.core.platform;
         if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_AGE_MAX_MS {
             return Ok(false);
         }
-        let wait = state.keyring_cache.shared_history_deadlines.entry(room).or_default();
+        let wait = self.shared_history_deadlines.entry(room).or_default();
         if wait.0 != since {
             *wait = (since, platform.now() + SHARED_HISTORY_TIMEOUT);
         }
@@ -133,47 +114,42 @@ impl Sealer {
 
     /// Loads a message's session from the ticket (the encrypted session key) that the message carries, if its keyring
     /// is cached. Makes no call to a node. Returns whether the session was loaded.
-    pub(crate) fn load_carried_ticket(&self, state: &mut SealerState, message: &Received, sealed: &SealedBody) -> bool {
+    pub(crate) fn load_carried_ticket(
+        &self,
+        sessions: &mut InboundSessions,
+        message: &Received,
+        sealed: &SealedBody,
+    ) -> bool {
         let id = <[u8; 32]>::try_from(&sealed.keyring_id[..]).ok().filter(|_| !sealed.ticket.is_empty());
-        let keyring = id.and_then(|id| state.keyring_cache.keyrings.get(&id).cloned());
-        keyring.is_some_and(|keyring| self.load_session(state, message, sealed, (&keyring, &sealed.ticket)).is_ok())
+        let keyring = id.and_then(|id| self.keyrings.get(&id).cloned());
+        keyring.is_some_and(|keyring| self.load_session(sessions, message, sealed, (&keyring, &sealed.ticket)).is_ok())
     }
 
     fn load_session(
         &self,
-        state: &mut SealerState,
+        sessions: &mut InboundSessions,
         message: &Received,
         sealed: &SealedBody,
         (keyring, ticket): (&Keyring, &Bytes),
     ) -> Result<(), Refusal> {
         let is_senders =
             keyring.terms().device_id == message.device.0[..] && keyring.locked.verified.room == message.room_id;
-        let opened = keyring.open_ticket(self.client.cluster_id(), &sealed.session_id, ticket);
-        let (true, Ok(mut session)) = (is_senders, opened) else { return Err(Refusal::BadCert) };
+        let opened = keyring.open_ticket(self.shared.client.cluster_id(), &sealed.session_id, ticket);
+        let (true, Ok(session)) = (is_senders, opened) else { return Err(Refusal::BadCert) };
 
-        let name = session_cache_key(message, sealed);
-        if let Some(known) = state.inbound_sessions.get_mut(&name) {
-            known.extend(session);
-            return Ok(());
-        }
-        if state.keyring_cache.has_evicted_sessions {
-            session.seen_from = message.sequence.0;
-        }
-        state.keyring_cache.sessions.push_back(name.clone());
-        state.inbound_sessions.insert(name, session);
+        sessions.insert_evictable(message, sealed, session);
         Ok(())
     }
 
     /// Returns the keyring and the ticket (the encrypted session key) of a message. They are fetched from the nodes
     /// unless the keyring is cached and the message carries its ticket.
     async fn find_ticket(
-        &self,
-        state: &mut SealerState,
+        &mut self,
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
         let session_id = if sealed.ticket.is_empty() { sealed.session_id.clone() } else { Bytes::new() };
-        let found = self.find_keyring(state, message.room_id, &sealed.keyring_id, session_id).await?;
+        let found = self.find_keyring(message.room_id, &sealed.keyring_id, session_id).await?;
         Ok(found.and_then(|(keyring, stored)| {
             let ticket = if sealed.ticket.is_empty() { stored } else { sealed.ticket.clone() };
             if ticket.is_empty() { Err(Refusal::KeyPending) } else { Ok((keyring, ticket)) }
@@ -183,56 +159,43 @@ impl Sealer {
     /// Returns a keyring from the cache or from the nodes. Unless `session_id` is empty, also fetches the stored ticket
     /// of that session.
     pub(crate) async fn find_keyring(
-        &self,
-        state: &mut SealerState,
+        &mut self,
         room: RoomId,
         keyring_id: &Bytes,
         session_id: Bytes,
     ) -> Result<Result<(Arc<Keyring>, Bytes), Refusal>, Error> {
         let Ok(id) = <[u8; 32]>::try_from(&keyring_id[..]) else { return Ok(Err(Refusal::BadCert)) };
-        let tickets = &mut state.keyring_cache;
-        let known = tickets.keyrings.get(&id).cloned();
+
+        let known = self.keyrings.get(&id).cloned();
         if let Some(known) = known.clone().filter(|_| session_id.is_empty()) {
             return Ok(Ok((known, Bytes::new())));
         }
-        let now = self.client.core.platform.now();
-        if tickets.unopened_keyrings.get(&id).is_some_and(|at| now - *at < KEYRING_REFETCH_DELAY) {
+        let now = self.shared.client.core.platform.now();
+        if self.unopened_keyrings.get(&id).is_some_and(|at| now - *at < KEYRING_REFETCH_DELAY) {
             return Ok(Err(Refusal::KeyPending));
         }
 
         let request =
             GetKeyringRequest { room: Some(RoomKey::from(room).wire()), keyring_id: keyring_id.clone(), session_id };
-        let answer = self.client.keyring(request).await?;
+        let answer = self.shared.client.keyring(request).await?;
         let keyring = match (known, &answer.keyring) {
             (Some(known), _) => Ok(known),
             (None, Some(stored)) if stored.keyring.as_ref().is_none_or(|it| it.payload_hash() != id) => {
                 Err(Refusal::BadCert)
             }
-            (None, Some(stored)) => self.unlock_keyring(stored).await?.map(Arc::new),
+            (None, Some(stored)) => self.shared.unlock_keyring(stored).await?.map(Arc::new),
             (None, None) => Err(Refusal::KeyPending),
         };
         match &keyring {
-            Ok(keyring) if !tickets.keyrings.contains_key(&id) => {
-                self.back_up_keyring(keyring).await;
-                insert_bounded(&mut tickets.keyrings, id, keyring.clone());
+            Ok(keyring) if !self.keyrings.contains_key(&id) => {
+                self.shared.back_up_keyring(keyring).await;
+                insert_bounded(&mut self.keyrings, id, keyring.clone());
             }
             Err(Refusal::KeyPending) => {
-                insert_bounded(&mut tickets.unopened_keyrings, id, self.client.core.platform.now())
+                insert_bounded(&mut self.unopened_keyrings, id, self.shared.client.core.platform.now())
             }
             _ => {}
         }
         Ok(keyring.map(|keyring| (keyring, answer.ticket)))
-    }
-
-    /// Verifies a keyring and finds its secret: by deriving it, by decrypting the copy for this device, or among the
-    /// secrets that were restored from the key backup.
-    pub(crate) async fn unlock_keyring(&self, stored: &StoredKeyring) -> Result<Result<Keyring, Refusal>, Error> {
-        let cluster = self.client.cluster_id();
-        let Some(locked) = LockedKeyring::verify(cluster, stored) else { return Ok(Err(Refusal::BadCert)) };
-        let secret = match locked.find_secret(self.client.identity(), cluster, &stored.wraps) {
-            Some(secret) => Some(secret),
-            None => self.load_restored_secret(&locked.verified.id).await?,
-        };
-        Ok(secret.and_then(|secret| locked.unlock(secret)).ok_or(Refusal::KeyPending))
     }
 }

@@ -13,10 +13,11 @@ use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
 use unibus_trust::{ReaderKey, Roster};
 
+use super::Keyrings;
 use super::keyring::{Keyring, KeyringWrapper};
-use crate::e2e::sealer::{Sealer, SealerState};
 use crate::trust::audience::Audience;
 use crate::trust::ended::load_ended_keys;
+use crate::trust::rooms::VerifiedRooms;
 use crate::trust::rosters;
 use crate::trust::verifier::RosterObserver;
 use crate::{Error, ErrorCode};
@@ -29,7 +30,7 @@ const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
 
 /// The keyring with which this device publishes in one room, after it was stored on the nodes.
 pub(crate) struct WritingKeyring {
-    pub keyring: Keyring,
+    pub(super) keyring: Keyring,
     /// The time at which the first of the keyring's readers expires, in milliseconds since the Unix epoch.
     first_expiry_ms: u64,
     /// The hash of the newest membership event that may have taken a right away (the [anchor](Roster::anchor)), at the
@@ -78,7 +79,7 @@ impl WritingKeyrings {
     }
 
     /// Retires a keyring, so that no publisher of this program uses it any more.
-    pub(crate) fn retire(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
+    pub(super) fn retire(&self, room: RoomId, writer: &Arc<WritingKeyring>) {
         writer.retire();
         let mut writers = self.0.lock();
         if writers.get(&room).is_some_and(|known| Arc::ptr_eq(known, writer)) {
@@ -105,7 +106,7 @@ impl WritingKeyrings {
     }
 }
 
-impl Sealer {
+impl Keyrings {
     /// Returns whether no key is known to have ended since a keyring was made.
     fn is_up_to_date(&self, writer: &WritingKeyring) -> bool {
         writer.known_end_changes == self.client.core.ends.lock().changes()
@@ -129,22 +130,23 @@ impl Sealer {
 
     /// Returns the keyring with which to encrypt the next messages of a room, and stores a new one on the nodes if
     /// needed. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
-    pub(crate) async fn current_writing_keyring(&self, room: RoomId) -> Result<Option<Arc<WritingKeyring>>, Error> {
-        let mut state = self.state.lock().await;
-        if state.rooms.roster(room).is_none() {
-            self.verifier.read_roster(&mut state.rooms, room).await?;
-        }
+    pub(crate) async fn current_writing_keyring(
+        &self,
+        rooms: &mut VerifiedRooms,
+        room: RoomId,
+    ) -> Result<Option<Arc<WritingKeyring>>, Error> {
+        self.verifier.load_roster(rooms, room).await?;
         let now_ms = self.client.core.platform.wall_ms();
         let is_usable = |known: &Arc<WritingKeyring>| {
-            known.is_made_for(&state.rooms[room]) && now_ms < known.first_expiry_ms && self.is_up_to_date(known)
+            known.is_made_for(&rooms[room]) && now_ms < known.first_expiry_ms && self.is_up_to_date(known)
         };
         let known = self.writers.get(room).filter(is_usable);
         match known {
             Some(known) => {
-                state.rooms.take_audience();
+                rooms.take_audience();
                 Ok(Some(known))
             }
-            None => self.renew_writing_keyring(&mut state, room).await,
+            None => self.renew_writing_keyring(rooms, room).await,
         }
     }
 
@@ -152,24 +154,23 @@ impl Sealer {
     /// there already. Returns `None` if the room has no keyrings, because its keys travel only from device to device.
     async fn renew_writing_keyring(
         &self,
-        state: &mut SealerState,
+        rooms: &mut VerifiedRooms,
         room: RoomId,
     ) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut puts = 0;
-        while state.rooms.roster(room).is_some_and(|roster| roster.uses_keyrings()) {
-            let audience = match state
-                .rooms
+        while rooms.roster(room).is_some_and(|roster| roster.uses_keyrings()) {
+            let audience = match rooms
                 .take_audience()
-                .filter(|it| it.room == room && it.terms.roster_hash == state.rooms[room].head())
+                .filter(|it| it.room == room && it.terms.roster_hash == rooms[room].head())
             {
                 Some(audience) => audience,
-                None => self.verifier.read_audience(&mut state.rooms, room).await?,
+                None => self.verifier.read_audience(rooms, room).await?,
             };
-            if !state.rooms[room].uses_keyrings() {
+            if !rooms[room].uses_keyrings() {
                 break;
             }
             puts += 1;
-            match self.store_keyring(audience, state.rooms[room].anchor()).await {
+            match self.store_keyring(audience, rooms[room].anchor()).await {
                 Err(error) if error.code == ErrorCode::EpochStale && puts < KEYRING_STORE_ATTEMPTS_MAX => {}
                 stored => return stored.map(Some),
             }

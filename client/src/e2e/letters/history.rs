@@ -5,19 +5,16 @@
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use unibus_proto::id::{Handle, RoomId};
-use unibus_proto::subject::Subject;
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, Room, RoomHistory, SessionKey, SharedKey, SharedKeys};
 use unibus_trust::Roster;
 
-use super::sessions;
+use super::{Letters, sessions};
 use crate::e2e::backup::room_keys;
-use crate::e2e::keyrings::giving::KeyringCursor;
 use crate::e2e::messages::inbound::{Hex, InboundSession};
-use crate::e2e::sealer::reading::save_inbound_session;
-use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::messages::inbound_sessions::save_inbound_session;
 use crate::key_store::Records;
-use crate::trust::verifier::LookupPurpose;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, ErrorCode};
 
 /// The name prefix of the key store's records for pending downloads. Each record points to the keys of a room's earlier
@@ -74,106 +71,25 @@ fn from_base64<M: prost::Message + Default>(text: &str) -> M {
     bytes.and_then(|bytes| M::decode(&*bytes).ok()).unwrap_or_default()
 }
 
-impl Sealer {
-    /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
-    /// device has them. `None` if the room does not share its history.
-    #[doc(hidden)]
-    pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
-        self.share_history_keys(subject, user, None).await
-    }
-
-    /// Like [`share_history`](Self::share_history), and also gives the member the keyrings from their own time as a
-    /// member, which repairs devices that lack them. With `earlier_key`, that includes the time before their user key
-    /// was replaced: first make sure that the new key is really theirs. Returns `None` if the room neither shares its
-    /// history nor has keyrings.
-    #[doc(hidden)]
-    pub async fn share_with_member(
-        &self,
-        subject: &Subject,
-        user: &Handle,
-        earlier_key: bool,
-    ) -> Result<Option<GivenHistory>, Error> {
-        self.share_history_keys(subject, user, Some(earlier_key)).await
-    }
-
-    /// Gives a member the keys of a room's earlier messages. If `earlier_key` is `Some`, it acts as
-    /// [`share_with_member`](Self::share_with_member), and otherwise as [`share_history`](Self::share_history).
-    async fn share_history_keys(
-        &self,
-        subject: &Subject,
-        user: &Handle,
-        earlier_key: Option<bool>,
-    ) -> Result<Option<GivenHistory>, Error> {
-        let found = self.client.room(subject).await?;
-        let mut state = self.state.lock().await;
-        let Some(room) = self.verifier.verify_room(&mut state.rooms, subject, &found, LookupPurpose::Read).await?
-        else {
-            return Ok(None);
-        };
-        self.verifier.read_roster(&mut state.rooms, room).await?;
-        self.share_state(&mut state.rooms, room).await?;
-        let roster = &state.rooms[room];
-        let shares = roster.policy().share_history;
-        let has_keyrings = roster.may_have_keyrings();
-        if !(shares || has_keyrings && earlier_key.is_some()) {
-            return Ok(None);
-        }
-
-        if has_keyrings && earlier_key.is_some() && roster.members().iter().all(|(member, _)| member != user) {
-            let message = format!(
-                "{user} is not a member of room {subject}; to add them, run: unibusctl room member add {subject} {user}"
-            );
-            return Err(Error::new(ErrorCode::UserNotFound, message));
-        }
-
-        let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
-        let keeps_sessions =
-            self.verifier.is_lasting().await? && self.verifier.read(|records| has_sessions(records, room)).await?;
-        let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
-        // Keyrings come first: they need no file, so they also reach the members of a work queue.
-        if has_keyrings {
-            let (keyrings, readers) = self
-                .give_keyrings_to_member(
-                    &mut state.rooms,
-                    &mut KeyringCursor::new(room),
-                    user,
-                    earlier_key == Some(true),
-                )
-                .await?;
-            if readers == 0 && earlier_key.is_some() {
-                let message = format!(
-                    "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
-                     user key, or was removed by a change that a restore has lost. In the last two cases, remove the member \
-                     and add them again; after `user rekey`, first verify the new key with `unibusctl device verify`"
-                );
-                return Err(Error::new(ErrorCode::Forbidden, message));
-            }
-            given.keys = keyrings;
-            given.devices = if keyrings > 0 { readers } else { 0 };
-        }
-        if shares_sessions {
-            let sessions = self.share_sessions(&mut state, room, &found, user).await?;
-            given.keys += sessions.keys;
-            given.devices = given.devices.max(sessions.devices);
-            given.missed = sessions.missed;
-        }
-        Ok(Some(given))
+impl Letters {
+    /// Returns whether this device has a lasting key store with any session of `room`.
+    pub(crate) async fn keeps_sessions_of(&self, room: RoomId) -> Result<bool, Error> {
+        Ok(self.verifier.is_lasting().await? && self.verifier.read(|records| has_sessions(records, room)).await?)
     }
 
     /// Sends a member's devices the room's session keys that this device has received directly from other devices.
-    async fn share_sessions(
-        &self,
-        state: &mut SealerState,
+    pub(crate) async fn share_sessions(
+        &mut self,
+        rooms: &mut VerifiedRooms,
         room: RoomId,
         found: &Room,
         user: &Handle,
     ) -> Result<GivenHistory, Error> {
-        self.ensure_keys_published(state).await?;
-        while self.read_letters(state).await? {}
+        self.collect().await?;
         let own = self.client.identity().device_id();
-        let mut devices = self.verifier.fetch_member_devices(&state.rooms, room, user.as_str()).await?;
+        let mut devices = self.verifier.fetch_member_devices(rooms, room, user.as_str()).await?;
         devices.retain(|to| to.device != own);
-        let keys = self.verifier.read(|records| collect_shareable_keys(records, room, &state.rooms[room])).await?;
+        let keys = self.verifier.read(|records| collect_shareable_keys(records, room, &rooms[room])).await?;
         let mut given = GivenHistory { keys: keys.keys.len(), devices: 0, missed: 0 };
         if keys.keys.is_empty() || devices.is_empty() {
             return Ok(given);

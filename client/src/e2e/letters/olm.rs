@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, DeviceId};
 use unibus_proto::v1::device_letter::Content;
@@ -15,6 +15,7 @@ use vodozemac::Curve25519PublicKey;
 use vodozemac::olm::{Account, AccountPickle, InboundCreationResult, OlmMessage, PreKeyMessage, SessionConfig};
 
 use super::sessions::OlmSessions;
+use crate::e2e::olm_keys::{PrivateKeys, account_for_letters, account_from_keys};
 use crate::key_store::Records;
 use crate::{Error, ErrorCode};
 
@@ -27,9 +28,6 @@ const ONE_TIME_KEYS_MIN: u32 = 25;
 const OLD_ONE_TIME_KEYS_MAX: usize = 4 * ONE_TIME_KEYS_WANTED as usize;
 const ACCOUNT_RECORD_NAME: &str = "account";
 const USED_KEYS_RECORD_NAME: &str = "used-one-time-keys";
-
-/// Private one-time keys by their ids, in the form of vodozemac's pickles.
-type PrivateKeys = Map<String, Value>;
 
 /// This device's Olm account, and its read position in the device's mailbox.
 pub(crate) struct OlmAccount {
@@ -322,34 +320,4 @@ fn is_authentic_letter(
         && letter.from.as_ref() == Some(from)
         && device.id.0[..] == from.device_id[..]
         && begun_by.is_none_or(|key| key.as_bytes()[..] == device.bundle.curve25519_key[..])
-}
-
-/// Creates an Olm account from the keys of the device's identity.
-fn account_for_letters(identity: &Identity) -> Account {
-    account_from_keys(identity, identity.curve25519_secret(), 0, Map::new(), Value::Null)
-}
-
-/// Creates the Olm account that encrypts and decrypts the secrets of keyrings. Its Curve25519 key also serves as its
-/// fallback key, which is never used up. The account for device-to-device messages has no such key, so neither account
-/// can decrypt the other's ciphertexts.
-pub(crate) fn account_for_wraps(identity: &Identity, secret: &[u8; 32]) -> Account {
-    account_from_keys(identity, secret, 1, Map::new(), json!({ "key_id": 0, "key": secret, "published": true }))
-}
-
-/// Builds an Olm account from given keys. It goes through a pickle, because vodozemac has no other way to import keys.
-fn account_from_keys(
-    identity: &Identity,
-    secret: &[u8; 32],
-    next_key_id: u64,
-    one_time_keys: PrivateKeys,
-    fallback_key: Value,
-) -> Account {
-    let pickle = json!({
-        "signing_key": { "Normal": identity.device_key.as_bytes() },
-        "diffie_hellman_key": secret,
-        "one_time_keys": { "next_key_id": next_key_id, "public_keys": {}, "private_keys": one_time_keys },
-        "fallback_keys": { "key_id": next_key_id, "fallback_key": fallback_key, "previous_fallback_key": null },
-    });
-    let pickle: AccountPickle = serde_json::from_value(pickle).expect("the format of vodozemac 0.11");
-    Account::from_pickle(pickle)
 }

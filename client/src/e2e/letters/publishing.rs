@@ -14,14 +14,14 @@ use unibus_proto::id::RoomId;
 use unibus_proto::v1::SealedBody;
 use unibus_trust::Roster;
 
-use super::history;
+use super::{Letters, history};
 use crate::e2e::backup::room_keys;
 use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::inbound::InboundSession;
-use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
+use crate::e2e::messages::outbound::{
+    KeyRecipients, OutboundSession, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, members_changed_error,
+};
 use crate::e2e::messages::seen::SessionPlace;
-use crate::e2e::sealer::room::RoomSealer;
-use crate::e2e::sealer::{Sealer, SealerState};
 use crate::key_store::Records;
 use crate::message::outgoing::Outgoing;
 use crate::trust::recipients::Recipient;
@@ -32,12 +32,6 @@ use crate::{Ack, Error, ErrorCode, Message, Receipt};
 const MESSAGES_PER_COMMIT_MAX: usize = 128;
 /// The time for which a check of a room's members and devices stays valid. A publisher checks at most this often.
 const READERS_CHECK_LIFETIME: Duration = Duration::from_secs(1);
-/// The maximum number of times that a message is encrypted while the room's members keep changing.
-pub(crate) const SEAL_ATTEMPTS_MAX: u32 = 16;
-/// Maximum age of a message whose sequence a later message of its session states. After 30 s of silence, a publisher
-/// may change its producer, and then does not learn that a rollback of all disks has lost that message. Readers would
-/// refuse the later message as a sign of a fork.
-pub(crate) const STATED_PLACE_AGE_MAX: Duration = Duration::from_secs(20);
 /// The maximum number of times that one publish attempt verifies the room's readers again, because another program of
 /// this device has replaced the encryption session meanwhile. A busy program does so several times a second, so without
 /// a limit it could starve this one.
@@ -56,7 +50,7 @@ pub(crate) trait SendWindow: Sync {
 
 /// The cached result of this program's last verification of a room's readers. It is used when session keys are sent to
 /// each reading device directly (in letters).
-pub(crate) struct ReadersCheck {
+pub(super) struct ReadersCheck {
     checked_at: Duration,
     /// The roster's [`check_number`](VerifiedRooms::check_number). The result is void once that changes.
     roster_check: Option<u64>,
@@ -122,42 +116,31 @@ impl PublishAttempt<'_> {
     }
 }
 
-impl RoomSealer {
+impl Letters {
     /// Encrypts and publishes messages in order, and sends their session key to the reading devices in device-to-device
     /// messages (letters). Sets `acks[i]` once `messages[i]` is stored. If members leave meanwhile, the messages that
     /// were not stored yet are encrypted again for the remaining members. If the room switches to keyrings,
     /// the call succeeds and leaves them without an acknowledgement.
-    pub async fn publish_with_letters(
-        &self,
-        window: &dyn SendWindow,
-        messages: &[&Outgoing],
-        acks: &mut [Option<Ack>],
-    ) -> Result<(), Error> {
-        self.sealer.publish_with_letters(window, self.room, messages, acks).await
-    }
-}
-
-impl Sealer {
-    async fn publish_with_letters(
-        &self,
+    ///
+    /// `publish_started_at` is the monotonic time at which the caller began, before it waited for any lock.
+    pub(crate) async fn publish(
+        &mut self,
+        rooms: &mut VerifiedRooms,
         window: &dyn SendWindow,
         room: RoomId,
         messages: &[&Outgoing],
         acks: &mut [Option<Ack>],
+        publish_started_at: Duration,
     ) -> Result<(), Error> {
-        let publish_started_at = self.client.core.platform.now();
-        let mut state = self.state.lock().await;
-        self.ensure_keys_published(&mut state).await?;
-        self.serve_key_requests(&mut state).await;
-        self.check_session_rollback(&mut state, room).await?;
+        self.ensure_keys_published().await?;
+        self.serve_key_requests(rooms).await;
+        self.check_session_rollback(room).await?;
 
         for _ in 0..SEAL_ATTEMPTS_MAX {
             let left: Vec<usize> = (0..messages.len()).filter(|at| acks[*at].is_none()).collect();
             let unsealed: Vec<&Outgoing> = left.iter().map(|at| messages[*at]).collect();
-            let earlier_check = state
-                .reader_checks
-                .get(&room)
-                .filter(|checked| checked.is_valid(&state.rooms, room, publish_started_at));
+            let earlier_check =
+                self.reader_checks.get(&room).filter(|checked| checked.is_valid(rooms, room, publish_started_at));
             let mut attempt = PublishAttempt {
                 room,
                 window,
@@ -168,7 +151,7 @@ impl Sealer {
                 receipts: Vec::new(),
                 reader_recheck_count: 0,
             };
-            let mut result = self.seal_and_send(&mut state, &mut attempt).await;
+            let mut result = self.seal_and_send(rooms, &mut attempt).await;
             for (at, receipt) in left.into_iter().zip(attempt.receipts) {
                 match receipt.await {
                     Ok(ack) => acks[at] = Some(ack),
@@ -180,62 +163,61 @@ impl Sealer {
             let is_all_stored = acks.iter().all(Option::is_some);
             if !is_all_stored {
                 // The cause may be a rollback of all disks, which has lost that message.
-                state.last_stored.remove(&room);
+                self.last_stored.remove(&room);
                 window.note_places_forgotten();
             }
             result?;
 
             if is_all_stored {
-                if let (Some((session, index)), Some(Some(ack))) = (state.last_sealed.remove(&room), acks.last())
+                if let (Some((session, index)), Some(Some(ack))) = (self.last_sealed.remove(&room), acks.last())
                     && messages.last().is_some_and(|last| last.is_findable_at(ack))
                 {
-                    state.last_stored.insert(room, (session, index, ack.sequence.0, publish_started_at));
+                    self.last_stored.insert(room, (session, index, ack.sequence.0, publish_started_at));
                 }
-                if std::mem::take(&mut state.has_new_keys) {
-                    self.back_up_sessions().await?;
+                if std::mem::take(&mut self.has_new_keys) {
+                    self.backup.back_up_sessions().await?;
                 }
                 return Ok(());
             }
-            state.reader_checks.remove(&room);
-            if state.rooms.roster(room).is_some_and(Roster::uses_keyrings) {
+            self.reader_checks.remove(&room);
+            if rooms.roster(room).is_some_and(Roster::uses_keyrings) {
                 return Ok(());
             }
         }
         Err(members_changed_error(room))
     }
 
-    /// Returns whether a room's verified settings let publishers store encrypted keys on the nodes (keyrings). Such a
-    /// room is not forward secret.
-    pub(crate) async fn has_keyrings(&self, room: RoomId) -> bool {
-        self.state.lock().await.rooms.roster(room).is_some_and(Roster::uses_keyrings)
-    }
-
     /// Encrypts and sends the messages of a publish attempt, until none is left or the room needs a new generation of
     /// keys (epoch).
-    async fn seal_and_send(&self, state: &mut SealerState, attempt: &mut PublishAttempt<'_>) -> Result<(), Error> {
+    async fn seal_and_send(
+        &mut self,
+        rooms: &mut VerifiedRooms,
+        attempt: &mut PublishAttempt<'_>,
+    ) -> Result<(), Error> {
         let room = attempt.room;
+        let verifier = self.verifier.clone();
         while !attempt.unsealed.is_empty() {
-            let is_fresh = state
+            let is_fresh = self
                 .reader_checks
                 .get(&room)
-                .is_some_and(|checked| checked.is_valid(&state.rooms, room, attempt.publish_started_at));
+                .is_some_and(|checked| checked.is_valid(rooms, room, attempt.publish_started_at));
             if is_fresh {
-                self.verifier.change(|records| self.seal_with_checked_session(state, records, attempt)).await?;
+                verifier.change(|records| self.seal_with_checked_session(rooms, records, attempt)).await?;
             } else {
                 let checked_at = self.client.core.platform.now();
-                let before = state.rooms.roster(room).map(key_generation);
+                let before = rooms.roster(room).map(key_generation);
                 let session = self.verifier.read(|records| load_outbound_session_id(records, room)).await?;
-                let recipients = self.verifier.fetch_recipients(&mut state.rooms, room).await?;
-                if state.rooms[room].uses_keyrings() {
+                let recipients = self.verifier.fetch_recipients(rooms, room).await?;
+                if rooms[room].uses_keyrings() {
                     break;
                 }
                 self.verifier.store().await?.check_lasting()?;
-                if !attempt.receipts.is_empty() && state.rooms.roster(room).map(key_generation) != before {
+                if !attempt.receipts.is_empty() && rooms.roster(room).map(key_generation) != before {
                     // Messages before these were sealed for former members. If they are refused, these must not
                     // overtake them.
                     break;
                 }
-                self.seal_for_readers(state, attempt, VerifiedReaders { recipients, checked_at, session }).await?;
+                self.seal_for_readers(rooms, attempt, VerifiedReaders { recipients, checked_at, session }).await?;
             }
             attempt.send().await?;
         }
@@ -246,21 +228,21 @@ impl Sealer {
     /// readers were last verified. If the key store no longer holds that session in a usable state, discards the cached
     /// verification instead.
     fn seal_with_checked_session(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        rooms: &VerifiedRooms,
         records: &mut Records<'_>,
         attempt: &mut PublishAttempt<'_>,
     ) -> Result<(), Error> {
         let room = attempt.room;
         // The next chunk is sealed while this one is on its way.
         while attempt.sealed.is_empty() && !attempt.unsealed.is_empty() {
-            let checked = &state.reader_checks[&room];
-            let sealing = self.load_usable_session(records, &state.rooms[room], room, &checked.reader_devices)?;
+            let checked = &self.reader_checks[&room];
+            let sealing = self.load_usable_session(records, &rooms[room], room, &checked.reader_devices)?;
             let Some(mut sealing) = sealing.filter(|sealing| sealing.id() == checked.session) else {
-                state.reader_checks.remove(&room);
+                self.reader_checks.remove(&room);
                 break;
             };
-            self.seal_next_batch(state, records, &mut sealing, attempt);
+            self.seal_next_batch(records, &mut sealing, attempt);
             records.commit()?;
             attempt.try_send()?;
         }
@@ -271,8 +253,8 @@ impl Sealer {
     /// messages are encrypted in one transaction of the key store, so it does no harm if another program replaces the
     /// session while the key is being sent. Encrypts nothing if the readers must be verified again.
     async fn seal_for_readers(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        rooms: &VerifiedRooms,
         attempt: &mut PublishAttempt<'_>,
         readers: VerifiedReaders,
     ) -> Result<(), Error> {
@@ -282,8 +264,9 @@ impl Sealer {
         let reader_devices: BTreeSet<String> = recipients.iter().map(|it| it.device.to_string()).collect();
         let one_time_keys = self.claim_keys_for_new_sessions(&recipients).await?;
 
+        let verifier = self.verifier.clone();
         let seal = |records: &mut Records<'_>| {
-            let usable = self.load_usable_session(records, &state.rooms[room], room, &reader_devices)?;
+            let usable = self.load_usable_session(records, &rooms[room], room, &reader_devices)?;
             // A program that began a session meanwhile may know of a later removal.
             let has_all_readers = usable.as_ref().is_some_and(|sealing| {
                 reader_devices.iter().all(|device| *device == own || sealing.given.first_index(device).is_some())
@@ -298,19 +281,18 @@ impl Sealer {
 
             let mut sealing = match usable {
                 Some(sealing) => sealing,
-                None => self.begin_stored_session(state, records, room)?,
+                None => self.begin_stored_session(rooms, records, room)?,
             };
             let letters = self.seal_letters(records, &mut sealing, &recipients, &one_time_keys)?;
-            self.seal_next_batch(state, records, &mut sealing, attempt);
+            self.seal_next_batch(records, &mut sealing, attempt);
             Ok(Some((sealing.id(), letters)))
         };
-        let Some((session, letters)) = self.verifier.change(seal).await? else { return Ok(()) };
+        let Some((session, letters)) = verifier.change(seal).await? else { return Ok(()) };
 
         self.send_letters(room, &session, letters).await?;
-        let roster_height = state.rooms[room].height();
-        let roster_check = state.rooms.check_number(room);
-        state
-            .reader_checks
+        let roster_height = rooms[room].height();
+        let roster_check = rooms.check_number(room);
+        self.reader_checks
             .insert(room, ReadersCheck { checked_at, roster_check, roster_height, reader_devices, session });
         Ok(())
     }
@@ -334,8 +316,7 @@ impl Sealer {
 
     /// Encrypts the next batch of an attempt's messages. They may be sent only after `records` is committed.
     fn seal_next_batch(
-        &self,
-        state: &mut SealerState,
+        &mut self,
         records: &mut Records<'_>,
         sealing: &mut OutboundSession,
         attempt: &mut PublishAttempt<'_>,
@@ -344,7 +325,7 @@ impl Sealer {
         let platform = &self.client.core.platform;
         let author = self.client.identity().device_name();
         let now_ms = platform.wall_ms();
-        let stored = state.last_stored.get(&room).filter(|(session, ..)| *session == sealing.last_sealed().0);
+        let stored = self.last_stored.get(&room).filter(|(session, ..)| *session == sealing.last_sealed().0);
         let recent = stored.filter(|(.., begun_at)| platform.now() < *begun_at + STATED_PLACE_AGE_MAX);
         sealing.stored = recent.map(|(_, index, sequence, _)| (SessionPlace { index: *index, position: 0 }, *sequence));
 
@@ -364,21 +345,21 @@ impl Sealer {
             outgoing
         }));
 
-        state.last_sealed.insert(room, sealing.last_sealed());
+        self.last_sealed.insert(room, sealing.last_sealed());
         records.put(&OutboundSession::record_name(room), sealing);
     }
 
     /// Begins a new outbound session, and saves its key, so that this device can read its own messages.
     fn begin_stored_session(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        rooms: &VerifiedRooms,
         records: &mut Records<'_>,
         room: RoomId,
     ) -> Result<OutboundSession, Error> {
         let identity = self.client.identity();
         let cluster = self.client.cluster_id();
         let now_ms = self.client.core.platform.wall_ms();
-        let sealing = OutboundSession::new(identity, cluster, room, &state.rooms[room], now_ms);
+        let sealing = OutboundSession::new(identity, cluster, room, &rooms[room], now_ms);
         records.put(&KeyRecipients::record_name(&sealing.id()), &sealing.given);
 
         let letter = self.empty_letter(None);
@@ -389,7 +370,7 @@ impl Sealer {
         records.put(&place, &opening);
         history::save_ownership_proof(records, &id, &letter, &sealing.key());
         room_keys::queue_for_backup(records, &place)?;
-        state.has_new_keys = true;
+        self.has_new_keys = true;
         Ok(sealing)
     }
 }
@@ -402,14 +383,4 @@ fn load_outbound_session_id(records: &Records<'_>, room: RoomId) -> Result<Optio
 /// encrypted message once one of them has changed.
 fn key_generation(roster: &Roster) -> (u64, u64) {
     (roster.history(), roster.epoch())
-}
-
-/// Creates the `EPOCH_STALE` error for a message that was not sent because the room's members changed during every
-/// attempt.
-pub(crate) fn members_changed_error(room: RoomId) -> Error {
-    let message = format!(
-        "room {room}: the message was not sent, because the room's members changed during each of {SEAL_ATTEMPTS_MAX} attempts to \
-         encrypt and send it; try again"
-    );
-    Error::new(ErrorCode::EpochStale, message)
 }

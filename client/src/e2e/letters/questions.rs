@@ -10,21 +10,23 @@
 
 use std::time::Duration;
 
-use futures::future::{Either, select, try_join_all};
+use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceName, KeyRequest, KeyWithheld, OutgoingMail, WithheldReason};
 use unibus_trust::Roster;
 
+use super::Letters;
 use super::olm::{OlmAccount, OlmRoute};
 use crate::e2e::messages::inbound::{Hex, InboundSession};
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
-use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::timeout::with_short_timeout;
 use crate::error::refusal::Refusal;
 use crate::key_store::Records;
 use crate::trust::recipients::Recipient;
-use crate::{Error, ErrorCode, Received, Situation};
+use crate::trust::rooms::VerifiedRooms;
+use crate::{Error, Received, Situation};
 
 /// Pause before the same key is requested again.
 const KEY_REQUEST_INTERVAL: Duration = Duration::from_secs(3600);
@@ -33,12 +35,6 @@ const PENDING_KEY_REQUESTS_MAX: usize = 256;
 /// The pause before this device tries again to answer another device's key request, after a failure such as a lost
 /// quorum.
 const ANSWER_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// The time limit for sending one key request or its answer, before network round trips are added. It is short, because
-/// reading or publishing waits meanwhile.
-const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of round trips that are added to [`KEY_REQUEST_TIMEOUT`]: one for each call that a key request or answer
-/// may need.
-const KEY_REQUEST_ROUND_TRIPS: u32 = 5;
 /// The maximum number of key requests that are answered before publishing or reading continues.
 const KEY_REQUESTS_PER_BATCH: usize = 16;
 
@@ -67,7 +63,7 @@ struct KeyRequestAnswer {
     withheld: Option<WithheldReason>,
 }
 
-/// Saves key requests that arrived in letters, for [`Sealer::answer_key_requests`]. Drops malformed requests, and those
+/// Saves key requests that arrived in letters, for [`Letters::answer_key_requests`]. Drops malformed requests, and those
 /// above the limit.
 pub(crate) fn save_key_requests(
     records: &mut Records<'_>,
@@ -117,12 +113,12 @@ fn load_due_key_requests(records: &Records<'_>, now_ms: u64) -> Result<Vec<(Stri
     Ok(due)
 }
 
-impl Sealer {
+impl Letters {
     /// Returns the refusal for a message whose session key is missing. If this device should have the key and has not
     /// asked recently, also sends a key request to the message's sender.
     pub(crate) async fn request_missing_key(
         &self,
-        state: &SealerState,
+        rooms: &VerifiedRooms,
         message: &Received,
         session_id: &[u8],
     ) -> Result<Refusal, Error> {
@@ -135,30 +131,22 @@ impl Sealer {
         }
         let is_recent =
             asked.is_some_and(|asked| now_ms.saturating_sub(asked.at_ms) < KEY_REQUEST_INTERVAL.as_millis() as u64);
-        if is_recent || !self.should_have_key(state, message) {
+        if is_recent || !self.should_have_key(rooms, message) {
             return Ok(Refusal::KeyPending);
         }
         // Reading goes on if the sender cannot be asked: a cluster without a majority takes no letters.
-        if let Err(error) = self.with_short_timeout(self.send_key_request(state, message, session_id)).await {
+        if let Err(error) = with_short_timeout(&self.client, self.send_key_request(rooms, message, session_id)).await {
             tracing::debug!(user = &*message.user, code = %error.code, "a sender is not asked for a key");
         }
         Ok(Refusal::KeyPending)
     }
 
-    /// Runs a background step, such as a key request, with a time limit far below the client's, because messages wait
-    /// meanwhile. Fails with `OVERLOADED` when the time is up.
-    pub(crate) async fn with_short_timeout(
+    async fn send_key_request(
         &self,
-        letter: impl Future<Output = Result<(), Error>>,
+        rooms: &VerifiedRooms,
+        message: &Received,
+        session_id: &[u8],
     ) -> Result<(), Error> {
-        let patience = KEY_REQUEST_TIMEOUT + KEY_REQUEST_ROUND_TRIPS * self.client.core.nodes().round_trip();
-        match select(Box::pin(letter), self.client.core.platform.sleep(patience)).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => Err(Error::new(ErrorCode::Overloaded, "the letter was not stored in time")),
-        }
-    }
-
-    async fn send_key_request(&self, state: &SealerState, message: &Received, session_id: &[u8]) -> Result<(), Error> {
         let asked = SentKeyRequest {
             at_ms: self.client.core.platform.wall_ms(),
             device: message.device.0.to_vec(),
@@ -166,7 +154,7 @@ impl Sealer {
         };
         self.verifier.put(&sent_request_record_name(session_id), &asked).await?;
         let owner = DeviceName { user: message.user.to_string(), device_id: message.device.to_bytes() };
-        let Some(owner) = self.verifier.fetch_member_device(&state.rooms, message.room_id, &owner).await? else {
+        let Some(owner) = self.verifier.fetch_member_device(rooms, message.room_id, &owner).await? else {
             return Ok(());
         };
         let request = KeyRequest { room_id: message.room_id.to_bytes(), session_id: session_id.to_vec().into() };
@@ -175,13 +163,13 @@ impl Sealer {
 
     /// Returns whether this device should have been sent the key of another device's message. That is so if the device
     /// existed and its user was a member when the message was stored, or if the room shares its history.
-    pub(crate) fn should_have_key(&self, state: &SealerState, message: &Received) -> bool {
+    pub(crate) fn should_have_key(&self, rooms: &VerifiedRooms, message: &Received) -> bool {
         let own = self.client.identity();
         let is_meant = |roster: &Roster| {
             let was_member = roster.role_and_key_at(own.handle.as_str(), message.roster_sequence()).is_some();
             (was_member && own.created_ms <= message.time_ms) || roster.policy().share_history
         };
-        state.rooms.roster(message.room_id).is_some_and(is_meant) && message.device != own.device_id()
+        rooms.roster(message.room_id).is_some_and(is_meant) && message.device != own.device_id()
     }
 
     /// Records that a requested key was refused, provided that the refusal comes from the device that was asked.
@@ -200,20 +188,20 @@ impl Sealer {
 
     /// Answers a limited number of saved key requests. Errors are only logged, so that neither many requests nor an
     /// unanswerable one keeps this device from publishing or reading.
-    pub(crate) async fn answer_key_requests(&self, state: &mut SealerState) {
-        if std::mem::take(&mut state.has_key_requests)
-            && let Err(error) = self.answer_due_requests(state).await
+    pub(crate) async fn answer_key_requests(&mut self, rooms: &mut VerifiedRooms) {
+        if std::mem::take(&mut self.has_key_requests)
+            && let Err(error) = self.answer_due_requests(rooms).await
         {
             tracing::debug!(code = %error.code, "requests for keys are answered later");
         }
     }
 
-    async fn answer_due_requests(&self, state: &mut SealerState) -> Result<(), Error> {
+    async fn answer_due_requests(&mut self, rooms: &mut VerifiedRooms) -> Result<(), Error> {
         let now_ms = self.client.core.platform.wall_ms();
         let due = self.verifier.read(|records| load_due_key_requests(records, now_ms)).await?;
         let has_more = due.len() > KEY_REQUESTS_PER_BATCH;
         for (place, question) in due.into_iter().take(KEY_REQUESTS_PER_BATCH) {
-            match self.with_short_timeout(self.answer_key_request(state, &question)).await {
+            match with_short_timeout(&self.client, self.answer_key_request(rooms, &question)).await {
                 Err(error) if error.situation == Situation::KeyStore => return Err(error),
                 Err(error) if error.is_transient() => {
                     self.verifier.put(&place, &PendingKeyRequest { failed_ms: now_ms, ..question }).await?;
@@ -229,18 +217,18 @@ impl Sealer {
                 })
                 .await?;
         }
-        state.has_key_requests = has_more;
+        self.has_key_requests = has_more;
         Ok(())
     }
 
-    async fn answer_key_request(&self, state: &mut SealerState, question: &PendingKeyRequest) -> Result<(), Error> {
+    async fn answer_key_request(&self, rooms: &mut VerifiedRooms, question: &PendingKeyRequest) -> Result<(), Error> {
         let room = RoomId(question.room);
-        self.verifier.read_roster(&mut state.rooms, room).await?;
+        self.verifier.read_roster(rooms, room).await?;
         // A revoked device keeps the keys that it has, and is given none again.
         let asker = DeviceName { user: question.user.clone(), device_id: question.device.clone().into() };
-        let Some(asker) = self.verifier.fetch_member_device(&state.rooms, room, &asker).await? else { return Ok(()) };
+        let Some(asker) = self.verifier.fetch_member_device(rooms, room, &asker).await? else { return Ok(()) };
         let session_id = &question.session_id;
-        let roster = &state.rooms[room];
+        let roster = &rooms[room];
         let answer =
             self.verifier.change(|records| self.seal_key_request_answer(records, roster, &asker, session_id)).await?;
 

@@ -7,10 +7,9 @@ use unibus_proto::v1::device_letter::Content;
 use unibus_proto::v1::{DeviceLetter, DeviceName, OneTimeKey, OutgoingMail, SessionKey};
 
 use super::olm::{OlmAccount, OlmRoute};
-use super::sessions;
+use super::{Letters, sessions};
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::{KeyRecipients, OutboundSession};
-use crate::e2e::sealer::Sealer;
 use crate::key_store::Records;
 use crate::trust::recipients::Recipient;
 use crate::{Error, ErrorCode};
@@ -30,7 +29,7 @@ pub(crate) struct KeyLetters {
     mail: Vec<OutgoingMail>,
 }
 
-impl Sealer {
+impl Letters {
     /// Creates a device-to-device message (a letter) from this device to `to`. The caller fills in the content.
     pub(crate) fn empty_letter(&self, to: Option<&Recipient>) -> DeviceLetter {
         let identity = self.client.identity();

@@ -8,11 +8,12 @@ use unibus_proto::id::RoomId;
 use unibus_proto::v1::{PublishKeysRequest, PublishKeysResponse};
 
 use super::olm::{KeySummary, OlmAccount};
-use super::sessions;
+use super::{Letters, sessions};
 use crate::e2e::messages::inbound::InboundSession;
 use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::timeout::with_short_timeout;
 use crate::key_store::Records;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, ErrorCode};
 
 /// The interval at which a publisher checks its mailbox for key requests.
@@ -44,71 +45,51 @@ enum KeyGenerationResult {
     ChangedConcurrently,
 }
 
-impl Sealer {
-    /// Publishes one-time keys, so that this device can be sent keys in letters, even while it is offline. Does nothing
-    /// unless the key store is [on disk](Self::is_lasting).
-    #[doc(hidden)]
-    pub async fn be_ready(&self) -> Result<(), Error> {
-        if !self.verifier.is_lasting().await? {
-            return Ok(());
-        }
-        self.ensure_keys_published(&mut *self.state.lock().await).await
-    }
-
-    /// Saves the keys that wait in this device's mailbox in the key store. Does nothing unless the key store is
-    /// [on disk](Self::is_lasting).
-    #[doc(hidden)]
-    pub async fn collect_letters(&self) -> Result<(), Error> {
-        if !self.verifier.is_lasting().await? {
-            return Ok(());
-        }
-        let mut state = self.state.lock().await;
-        self.ensure_keys_published(&mut state).await?;
-        while self.read_letters(&mut state).await? {}
-        Ok(())
-    }
-
+impl Letters {
     /// Uploads one-time keys, unless another key store of this device has done so. A room with keyrings can have messages
     /// from when it was forward secret, whose keys come in letters. Replicas that share one identity can read it without
     /// one-time keys, and must not keep replacing each other's. Failures are only logged.
-    pub(crate) async fn publish_one_time_keys_if_first(&self, state: &mut SealerState) -> Result<(), Error> {
-        if state.can_receive_letters || std::mem::replace(&mut state.has_offered_keys, true) {
+    pub(crate) async fn publish_one_time_keys_if_first(&mut self) -> Result<(), Error> {
+        if self.can_receive_letters || std::mem::replace(&mut self.has_offered_keys, true) {
             return Ok(());
         }
+        // The private halves of the keys would be lost with the program.
         if !self.verifier.is_lasting().await? {
             return Ok(());
         }
-
-        let offer = async {
-            let before = self.verifier.read(|records| OlmAccount::load(records, self.client.identity())).await?;
-            let pool = self.fetch_one_time_key_status(&before).await?;
-            if before.needs_no_upload(&pool) || before.is_behind(&pool) {
-                state.can_receive_letters = before.needs_no_upload(&pool);
-                return Ok(());
-            }
-            let made = self
-                .verifier
-                .change(|records| {
-                    self.generate_one_time_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None)
-                })
-                .await?;
-            if let KeyGenerationResult::Keys(request, key_summary) = made {
-                self.client.publish_keys(request).await?;
-                self.mark_keys_published(&key_summary).await?;
-            }
-            state.can_receive_letters = true;
-            Ok(())
-        };
-        if let Err(error) = self.with_short_timeout(offer).await {
-            tracing::debug!(code = %error.code, "one-time keys are published later");
+        match with_short_timeout(&self.client, self.offer_one_time_keys()).await {
+            Ok(is_published) => self.can_receive_letters = is_published,
+            Err(error) => tracing::debug!(code = %error.code, "one-time keys are published later"),
         }
         Ok(())
     }
 
-    pub(crate) async fn ensure_keys_published(&self, state: &mut SealerState) -> Result<(), Error> {
-        if !state.can_receive_letters && !self.verifier.key_store().is_for_backup {
+    /// Uploads one-time keys without replacing any, and returns whether the nodes now hold keys of this key store.
+    async fn offer_one_time_keys(&self) -> Result<bool, Error> {
+        let before = self.verifier.read(|records| OlmAccount::load(records, self.client.identity())).await?;
+        let pool = self.fetch_one_time_key_status(&before).await?;
+        if before.needs_no_upload(&pool) {
+            return Ok(true);
+        }
+        // Another key store of this device has published the keys.
+        if before.is_behind(&pool) {
+            return Ok(false);
+        }
+
+        let generate = |records: &mut Records<'_>| {
+            self.generate_one_time_keys(records, &before.key_summary(), &pool, &RollbackEvidence::None)
+        };
+        if let KeyGenerationResult::Keys(request, key_summary) = self.verifier.change(generate).await? {
+            self.client.publish_keys(request).await?;
+            self.mark_keys_published(&key_summary).await?;
+        }
+        Ok(true)
+    }
+
+    pub(crate) async fn ensure_keys_published(&mut self) -> Result<(), Error> {
+        if !self.can_receive_letters && !self.verifier.key_store().is_for_backup {
             self.publish_one_time_keys(false).await?;
-            state.can_receive_letters = true;
+            self.can_receive_letters = true;
         }
         Ok(())
     }
@@ -250,14 +231,14 @@ impl Sealer {
 
     /// Checks once per room that the stored outbound session is not behind this device's last message on the nodes. If
     /// it is, the key store was rolled back, and the device renews its keys.
-    pub(crate) async fn check_session_rollback(&self, state: &mut SealerState, room: RoomId) -> Result<(), Error> {
-        if !state.rollback_checked_rooms.contains(&room) {
+    pub(crate) async fn check_session_rollback(&mut self, room: RoomId) -> Result<(), Error> {
+        if !self.rollback_checked_rooms.contains(&room) {
             // A room without a session gets a new one, which needs no check.
             let has_session = self.verifier.read(|records| OutboundSession::load(records, room)).await?.is_some();
             if has_session && self.is_outbound_session_behind(room).await? {
                 self.publish_one_time_keys(true).await?;
             }
-            state.rollback_checked_rooms.insert(room);
+            self.rollback_checked_rooms.insert(room);
         }
         Ok(())
     }
@@ -279,14 +260,14 @@ impl Sealer {
 
     /// Reads the mailbox if that is due, and answers key requests. Failures are only logged, so that they do not keep
     /// this device from publishing.
-    pub(crate) async fn serve_key_requests(&self, state: &mut SealerState) {
+    pub(crate) async fn serve_key_requests(&mut self, rooms: &mut VerifiedRooms) {
         let now = self.client.core.platform.now();
-        if state.mailbox_checked_at.is_none_or(|before| now - before >= MAILBOX_CHECK_INTERVAL) {
-            state.mailbox_checked_at = Some(now);
-            if let Err(error) = self.read_letters(state).await {
+        if self.mailbox_checked_at.is_none_or(|before| now - before >= MAILBOX_CHECK_INTERVAL) {
+            self.mailbox_checked_at = Some(now);
+            if let Err(error) = self.read_letters().await {
                 tracing::debug!(code = %error.code, "letters are read later");
             }
         }
-        self.answer_key_requests(state).await;
+        self.answer_key_requests(rooms).await;
     }
 }

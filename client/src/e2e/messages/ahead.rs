@@ -11,9 +11,8 @@ use prost::Message as _;
 use unibus_proto::v1::SealedBody;
 
 use super::inbound::{Decrypted, SessionCopy};
+use super::inbound_sessions::{InboundSessions, session_cache_key};
 use crate::Received;
-use crate::e2e::sealer::Sealer;
-use crate::e2e::sealer::reading::session_cache_key;
 
 /// The minimum number of messages per thread. Decrypting fewer is faster than starting another thread.
 const MESSAGES_PER_THREAD_MIN: usize = 16;
@@ -29,6 +28,25 @@ pub(crate) struct ParallelDecryption {
     /// Identifies the encryption sessions of the batch's messages, by their keys in the reader's session cache.
     sessions: Vec<Vec<u8>>,
     threads: Vec<thread::JoinHandle<Vec<DecryptedItem>>>,
+}
+
+/// The results of a [`ParallelDecryption`]: for each session, the contents of its messages by their ciphertexts.
+pub(crate) struct DecryptedBatch(Vec<(Vec<u8>, BTreeMap<Bytes, Decrypted>)>);
+
+impl ParallelDecryption {
+    /// Waits for the threads. Returns `None` if none was started.
+    pub fn join(self) -> Option<DecryptedBatch> {
+        if self.threads.is_empty() {
+            return None;
+        }
+        let mut batch: Vec<_> = self.sessions.into_iter().map(|name| (name, BTreeMap::new())).collect();
+        for (session, ciphertext, content) in
+            self.threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default())
+        {
+            batch[session].1.insert(ciphertext, content);
+        }
+        Some(DecryptedBatch(batch))
+    }
 }
 
 /// A message that a thread has decrypted: the index of its session in the batch, its ciphertext, and its content.
@@ -53,21 +71,14 @@ impl CiphertextQueue {
     }
 }
 
-impl Sealer {
-    /// Decrypts messages on several cores and caches the results for [`open`](Self::open), which still makes all
-    /// checks. Messages whose keys are not loaded, and those that fail to decrypt, are left to `open`.
-    #[doc(hidden)]
-    pub async fn open_ahead<'a>(&self, messages: impl IntoIterator<Item = &'a Received>) {
-        let ahead = self.begin_parallel_decryption(messages).await;
-        self.finish_parallel_decryption(ahead).await;
-    }
-
-    /// Begins [`open_ahead`](Self::open_ahead) on other threads, and returns at once.
-    pub(crate) async fn begin_parallel_decryption<'a>(
-        &self,
+impl InboundSessions {
+    /// Begins to decrypt messages on other threads, and returns at once. `load_session` is called for a message whose
+    /// session is missing, and returns whether it has added that session.
+    pub fn begin_parallel_decryption<'a>(
+        &mut self,
         messages: impl IntoIterator<Item = &'a Received>,
+        load_session: impl Fn(&mut Self, &Received, &SealedBody) -> bool,
     ) -> ParallelDecryption {
-        let mut state = self.state.lock().await;
         let mut numbers = BTreeMap::new();
         let mut sessions = Vec::new();
         let mut sealed: Vec<(usize, Bytes)> = Vec::new();
@@ -78,7 +89,7 @@ impl Sealer {
                 continue;
             }
             let name = session_cache_key(message, &body);
-            if state.inbound_sessions.contains_key(&name) || self.load_carried_ticket(&mut state, message, &body) {
+            if self.get(&name).is_some() || load_session(self, message, &body) {
                 let number = *numbers.entry(name).or_insert_with_key(|name| {
                     sessions.push(name.clone());
                     sessions.len() - 1
@@ -96,7 +107,8 @@ impl Sealer {
 
         let queue = Arc::new(CiphertextQueue { sealed, next_index: AtomicUsize::new(0) });
         let start = |_| {
-            let helpers = sessions.iter().map(|name| state.inbound_sessions[name].copy_for_thread()).collect();
+            let helpers =
+                sessions.iter().map(|name| self.get(name).expect("it was loaded").copy_for_thread()).collect();
             let queue = queue.clone();
             thread::Builder::new().name("unibus-open".into()).spawn(move || queue.decrypt_remaining(helpers)).ok()
         };
@@ -104,21 +116,10 @@ impl Sealer {
         ParallelDecryption { sessions, threads }
     }
 
-    /// Waits for the threads of a parallel decryption, and caches their results in the sessions.
-    pub(crate) async fn finish_parallel_decryption(
-        &self,
-        ParallelDecryption { sessions, threads }: ParallelDecryption,
-    ) {
-        if threads.is_empty() {
-            return;
-        }
-        let mut opened: Vec<_> = sessions.iter().map(|_| BTreeMap::new()).collect();
-        for (session, ciphertext, content) in threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()) {
-            opened[session].insert(ciphertext, content);
-        }
-        let mut state = self.state.lock().await;
-        for (name, opened) in sessions.iter().zip(opened) {
-            if let Some(opening) = state.inbound_sessions.get_mut(name) {
+    /// Caches the results of a parallel decryption for [`open`](Self::open).
+    pub fn cache_decrypted(&mut self, DecryptedBatch(batch): DecryptedBatch) {
+        for (name, opened) in batch {
+            if let Some(opening) = self.get_mut(&name) {
                 opening.cache_decrypted_messages(opened);
             }
         }

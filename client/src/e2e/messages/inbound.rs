@@ -53,7 +53,7 @@ pub(crate) struct InboundSession {
     /// The sequence from which on every decrypted message of this session is recorded in `seen`. Earlier records may
     /// have been lost when the session was evicted from memory.
     #[serde(skip)]
-    pub seen_from: u64,
+    pub(super) seen_from: u64,
     /// Megolm messages that other threads have decrypted in advance, by their ciphertext.
     #[serde(skip)]
     ahead: BTreeMap<Bytes, Decrypted>,

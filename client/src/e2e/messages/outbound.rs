@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,8 +17,8 @@ use super::attached::SplitBody;
 use super::hash::hash_parts;
 use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
 use super::seen::SessionPlace;
-use crate::Error;
 use crate::key_store::Records;
+use crate::{Error, ErrorCode};
 
 /// The number of messages after which an encryption session is replaced. In a large room the limit is instead
 /// [`MESSAGES_PER_DEVICE`] times the number of devices that have the key. The cost per message of distributing new keys
@@ -25,6 +26,24 @@ use crate::key_store::Records;
 const SESSION_MESSAGES_MAX: u32 = 1_000;
 const MESSAGES_PER_DEVICE: u32 = 100;
 const SESSION_AGE_MAX_MS: u64 = 24 * 3600 * 1_000;
+
+/// The maximum number of times that a message is encrypted while the room's members keep changing.
+pub(crate) const SEAL_ATTEMPTS_MAX: u32 = 16;
+
+/// Maximum age of a message whose sequence a later message of its session states. After 30 s of silence, a publisher
+/// may change its producer, and then does not learn that a rollback of all disks has lost that message. Readers would
+/// refuse the later message as a sign of a fork.
+pub(crate) const STATED_PLACE_AGE_MAX: Duration = Duration::from_secs(20);
+
+/// Creates the `EPOCH_STALE` error for a message that was not sent because the room's members changed during every
+/// attempt.
+pub(crate) fn members_changed_error(room: RoomId) -> Error {
+    let message = format!(
+        "room {room}: the message was not sent, because the room's members changed during each of {SEAL_ATTEMPTS_MAX} attempts to \
+         encrypt and send it; try again"
+    );
+    Error::new(ErrorCode::EpochStale, message)
+}
 
 /// The record of which devices were given the key of one of this device's encryption sessions. It is kept after the
 /// session ends, because a device that the key did not reach may ask for it later.

@@ -6,11 +6,11 @@ use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::v1::MessageSignature;
 use unibus_trust::{Roster, SenderError, ShownMessage, verify_sender};
 
+use super::Opened;
 use super::inbound::EPHEMERAL_SKEW_MAX_MS;
-use crate::e2e::sealer::reading::Opened;
-use crate::e2e::sealer::{Sealer, SealerState};
-use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;
+use crate::trust::rooms::VerifiedRooms;
+use crate::trust::verifier::Verifier;
 use crate::{Error, Received};
 
 /// The maximum number of publisher runs (series of messages that one publisher has numbered) that a reader remembers to
@@ -24,14 +24,46 @@ type PublisherRunId = (RoomId, DeviceId, u64);
 
 /// The messages that a reader has seen in signed rooms.
 #[derive(Default)]
-pub(crate) struct SignedRooms {
+pub(crate) struct SignedMessages {
     /// The sequences of the newest messages of each publisher instance (a run). The inner map's key is the counter that
     /// the publisher has signed with the message.
     sequences_by_run: BTreeMap<PublisherRunId, BTreeMap<u64, u64>>,
     runs_oldest_first: VecDeque<PublisherRunId>,
 }
 
-impl SignedRooms {
+impl SignedMessages {
+    /// Verifies the signature of a message in a signed plaintext room. Removes the signature header from a valid
+    /// message, and the body from an invalid one.
+    pub async fn open(
+        &mut self,
+        verifier: &Verifier,
+        rooms: &mut VerifiedRooms,
+        mut message: Received,
+    ) -> Result<Opened, Error> {
+        let cluster = verifier.client().cluster_id();
+        let mut verified = verify_message_signature(cluster, rooms.roster(message.room_id), &message);
+        // The members may have changed since they were read: a program need not pass on every change.
+        if matches!(verified, Err(Refusal::GhostSender)) {
+            verifier.read_roster(rooms, message.room_id).await?;
+            verified = verify_message_signature(cluster, rooms.roster(message.room_id), &message);
+        }
+        let now_ms = verifier.client().core.platform.wall_ms();
+        let refusal = match verified {
+            Err(refusal) => Some(refusal),
+            Ok(signature)
+                if message.ephemeral && now_ms.saturating_sub(signature.signed_ms) > EPHEMERAL_SKEW_MAX_MS =>
+            {
+                Some(Refusal::Stale)
+            }
+            Ok(signature) => self.is_replay(&message, &signature).then_some(Refusal::Replay),
+        };
+        match refusal {
+            None => drop(message.headers.pop()),
+            Some(_) => message.body.clear(),
+        }
+        Ok(Opened { message, refusal, is_plain: false })
+    }
+
     /// Remembers a message's sequence, and returns whether the message is a replay: it was seen at another sequence, or
     /// is ephemeral and was seen before.
     fn is_replay(&mut self, message: &Received, signature: &MessageSignature) -> bool {
@@ -60,38 +92,6 @@ impl SignedRooms {
             places.pop_first();
         }
         false
-    }
-}
-
-impl Sealer {
-    /// Verifies the signature of a message in a signed plaintext room. Removes the signature header from a valid
-    /// message, and the body from an invalid one.
-    pub(crate) async fn open_signed(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
-        if firings::is_firing(&message) {
-            return self.open_firing(state, message).await;
-        }
-        let cluster = self.client.cluster_id();
-        let mut verified = verify_message_signature(cluster, state.rooms.roster(message.room_id), &message);
-        // The members may have changed since they were read: a program need not pass on every change.
-        if matches!(verified, Err(Refusal::GhostSender)) {
-            self.verifier.read_roster(&mut state.rooms, message.room_id).await?;
-            verified = verify_message_signature(cluster, state.rooms.roster(message.room_id), &message);
-        }
-        let now_ms = self.client.core.platform.wall_ms();
-        let refusal = match verified {
-            Err(refusal) => Some(refusal),
-            Ok(signature)
-                if message.ephemeral && now_ms.saturating_sub(signature.signed_ms) > EPHEMERAL_SKEW_MAX_MS =>
-            {
-                Some(Refusal::Stale)
-            }
-            Ok(signature) => state.signed.is_replay(&message, &signature).then_some(Refusal::Replay),
-        };
-        match refusal {
-            None => drop(message.headers.pop()),
-            Some(_) => message.body.clear(),
-        }
-        Ok(Opened { message, refusal, is_plain: false })
     }
 }
 

@@ -1,27 +1,30 @@
-//! The type [`Sealer`], which encrypts and decrypts for one device, and its state in memory: verified rosters, pins and
-//! sessions.
+//! The type [`Sealer`], which encrypts and decrypts for one device. It chooses between keyrings and letters, and hands
+//! each of them the verified rooms and the inbound sessions.
 
-pub(super) mod reading;
+mod backup;
+mod reading;
 pub(super) mod room;
+mod sharing;
 mod trust;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::sync::Mutex;
+use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1;
 
-use self::reading::MissingKey;
-use crate::e2e::keyrings::tickets::KeyringCache;
+use crate::e2e::backup::room_keys::RoomKeyBackup;
+use crate::e2e::keyrings::Keyrings;
+use crate::e2e::keyrings::tickets::KeyringReader;
 use crate::e2e::keyrings::writer::WritingKeyrings;
-use crate::e2e::letters::publishing::ReadersCheck;
-use crate::e2e::messages::inbound::InboundSession;
-use crate::e2e::messages::signed::SignedRooms;
+use crate::e2e::letters::Letters;
+use crate::e2e::messages::inbound_sessions::InboundSessions;
+use crate::e2e::messages::signed::SignedMessages;
+use crate::e2e::state::entries::StateSealer;
 use crate::e2e::state::firings::SeenFirings;
 use crate::error::refusal::Refusal;
 use crate::key_store::KeyStore;
@@ -33,49 +36,35 @@ use crate::{Client, Error, Received, RosterChange, Situation};
 /// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
 /// to trust. Any number of sealers of a device may run at once, even in different programs.
 pub struct Sealer {
-    pub(super) client: Client,
-    pub(super) verifier: Verifier,
-    pub(super) writers: Arc<WritingKeyrings>,
-    pub(super) state: Arc<Mutex<SealerState>>,
+    client: Client,
+    verifier: Verifier,
+    backup: Arc<RoomKeyBackup>,
+    keyrings: Arc<Keyrings>,
+    state: Arc<Mutex<SealerState>>,
 }
 
-#[derive(Default)]
-pub(crate) struct SealerState {
-    /// True once the nodes hold one-time keys from this key store, so that other devices can send it session keys.
-    pub(crate) can_receive_letters: bool,
-    /// True once this sealer has made its one attempt to publish one-time keys for rooms with keyrings.
-    pub(crate) has_offered_keys: bool,
-    /// The last time at which the mailbox was found empty, by a node's clock, in milliseconds since the Unix epoch.
-    pub(crate) letters_read_ms: u64,
-    pub(crate) rooms: VerifiedRooms,
-    pub(crate) signed: SignedRooms,
+/// The state of one reader or publisher. One lock guards all its parts, so that a room's roster cannot change between
+/// a check and the use of a key.
+struct SealerState {
+    rooms: VerifiedRooms,
+    sessions: InboundSessions,
+    signed: SignedMessages,
+    firings: SeenFirings,
+    keyrings: KeyringReader,
+    letters: Letters,
+}
 
-    pub(crate) reader_checks: BTreeMap<RoomId, ReadersCheck>,
-    /// The cached sessions for decrypting messages, by session id and sending device (see
-    /// [`session_cache_key`](super::messages::reading::session_cache_key)).
-    pub(crate) inbound_sessions: BTreeMap<Vec<u8>, InboundSession>,
-    pub(crate) keyring_cache: KeyringCache,
-    pub(crate) seen_firings: SeenFirings,
-    /// For each room, the first and the last sequence of the latest range that was read without a gap.
-    pub(crate) read_ranges: BTreeMap<RoomId, (u64, u64)>,
-    /// For each room, the session id and the index of the last message that this program encrypted.
-    pub(crate) last_sealed: BTreeMap<RoomId, (String, u32)>,
-    /// For each room, the session id, index and sequence of this program's last stored message, and the monotonic time
-    /// at which its publish began.
-    pub(crate) last_stored: BTreeMap<RoomId, (String, u32, u64, Duration)>,
-    /// The sessions whose key was missing at the last lookup, by session id.
-    pub(crate) missing_keys: BTreeMap<Vec<u8>, MissingKey>,
-    /// The rooms for which this program has checked that the key store was not rolled back, by comparing the stored
-    /// encryption session with this device's last message on the nodes.
-    pub(crate) rollback_checked_rooms: BTreeSet<RoomId>,
-    /// The monotonic time at which the mailbox was last checked for key requests.
-    pub(crate) mailbox_checked_at: Option<Duration>,
-    /// True if the key store had unanswered key requests when it was last read.
-    pub(crate) has_key_requests: bool,
-    /// The cached sessions that have decrypted messages whose replay protection is not saved in the key store yet.
-    pub(crate) unsaved_sessions: BTreeSet<Vec<u8>>,
-    /// True if an outbound session was begun whose key is not in the key backup yet.
-    pub(crate) has_new_keys: bool,
+impl SealerState {
+    fn shared(verifier: &Verifier, backup: &Arc<RoomKeyBackup>, keyrings: &Arc<Keyrings>) -> Arc<Mutex<Self>> {
+        Arc::new(Mutex::new(Self {
+            rooms: VerifiedRooms::default(),
+            sessions: InboundSessions::default(),
+            signed: SignedMessages::default(),
+            firings: SeenFirings::default(),
+            keyrings: KeyringReader::new(keyrings.clone()),
+            letters: Letters::new(verifier.clone(), backup.clone()),
+        }))
+    }
 }
 
 /// Adds a room's subject to an error about the key store, so that the user sees which room needs one. Other errors stay
@@ -87,6 +76,7 @@ fn name_room_in_error(error: Error, subject: &Subject) -> Error {
     Error { message: format!("room {subject}: {}", error.message.replace("SUBJECT", subject.as_str())), ..error }
 }
 
+#[compiled_once]
 impl Sealer {
     /// Creates a sealer that keeps its sessions in `dir`. Nothing is sent or written yet.
     #[doc(hidden)]
@@ -114,18 +104,26 @@ impl Sealer {
     fn of(client: Client, keys: KeyStore, trust: Trust) -> Self {
         let writers = Arc::<WritingKeyrings>::default();
         let verifier = Verifier::new(client.clone(), keys, trust, writers.clone());
-        Self { client, verifier, writers, state: Arc::default() }
+        let backup = Arc::new(RoomKeyBackup::new(verifier.clone()));
+        let keyrings = Arc::new(Keyrings::new(verifier.clone(), backup.clone(), writers));
+        let state = SealerState::shared(&verifier, &backup, &keyrings);
+        Self { client, verifier, backup, keyrings, state }
     }
 
     /// Returns a sealer for another reader or publisher of this program. It shares the key store and the keyrings for
     /// writing, but keeps its own record of seen messages.
     #[doc(hidden)]
     pub fn fork(&self) -> Self {
+        self.with_state(SealerState::shared(&self.verifier, &self.backup, &self.keyrings))
+    }
+
+    fn with_state(&self, state: Arc<Mutex<SealerState>>) -> Self {
         Self {
             client: self.client.clone(),
             verifier: self.verifier.clone(),
-            writers: self.writers.clone(),
-            state: Arc::default(),
+            backup: self.backup.clone(),
+            keyrings: self.keyrings.clone(),
+            state,
         }
     }
 
@@ -148,7 +146,7 @@ impl Sealer {
 
     /// Verifies the room that a node has just named for a subject, as [`resolve`](Self::resolve) does after its lookup.
     /// Returns the room's id if it is encrypted.
-    pub(crate) async fn resolve_for(
+    async fn resolve_for(
         &self,
         subject: &Subject,
         room: &v1::Room,
@@ -159,9 +157,9 @@ impl Sealer {
             return Ok(None);
         };
         if !state.rooms[id].uses_keyrings() {
-            self.ensure_keys_published(&mut state).await.map_err(|error| name_room_in_error(error, subject))?;
+            state.letters.ensure_keys_published().await.map_err(|error| name_room_in_error(error, subject))?;
         } else if purpose == LookupPurpose::Read {
-            self.publish_one_time_keys_if_first(&mut state).await?;
+            state.letters.publish_one_time_keys_if_first().await?;
         }
         Ok(Some(id))
     }
@@ -180,11 +178,42 @@ impl Sealer {
             rooms.iter().filter(|room| room.policy.is_some_and(|policy| policy.encrypt)).collect();
         let mut state = self.state.lock().await;
         if encrypted.iter().any(|room| !room.keyrings) {
-            self.ensure_keys_published(&mut state).await?;
+            state.letters.ensure_keys_published().await?;
         } else if !encrypted.is_empty() {
-            self.publish_one_time_keys_if_first(&mut state).await?;
+            state.letters.publish_one_time_keys_if_first().await?;
         }
         Ok(())
+    }
+
+    /// Publishes one-time keys, so that this device can be sent keys in letters, even while it is offline. Does nothing
+    /// unless the key store is [on disk](Self::is_lasting).
+    #[doc(hidden)]
+    pub async fn be_ready(&self) -> Result<(), Error> {
+        if !self.verifier.is_lasting().await? {
+            return Ok(());
+        }
+        self.state.lock().await.letters.ensure_keys_published().await
+    }
+
+    /// Saves the keys that wait in this device's mailbox in the key store. Does nothing unless the key store is
+    /// [on disk](Self::is_lasting).
+    #[doc(hidden)]
+    pub async fn collect_letters(&self) -> Result<(), Error> {
+        if !self.verifier.is_lasting().await? {
+            return Ok(());
+        }
+        self.state.lock().await.letters.collect().await
+    }
+
+    /// Forgets the rosters that are in memory, so that they are read again. The key store's pins stay.
+    pub(super) async fn forget_rosters(&self) {
+        self.state.lock().await.rooms.drop_all_rosters();
+    }
+
+    /// Verifies the room that a node has named for a subject, and returns what seals its keys, locks and schedules.
+    /// Returns `None` if the room is neither encrypted nor signed.
+    pub(crate) async fn state_sealer(&self, subject: &Subject, room: &v1::Room) -> Result<Option<StateSealer>, Error> {
+        StateSealer::of(self.verifier.clone(), self.keyrings.clone(), subject, room).await
     }
 
     /// Verifies and applies a change of a room's members that a subscription has delivered. Returns the reason if the
@@ -192,7 +221,7 @@ impl Sealer {
     #[doc(hidden)]
     pub async fn note(&self, change: &RosterChange) -> Result<Option<Refusal>, Error> {
         let mut state = self.state.lock().await;
-        state.extend_read_range(change.room_id, change.sequence.0);
+        state.sessions.extend_read_range(change.room_id, change.sequence.0);
         self.verifier.verify_change(&mut state.rooms, change).await
     }
 }

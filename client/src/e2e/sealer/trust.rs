@@ -2,8 +2,8 @@
 //!
 //! [`Verifier`]: crate::trust::verifier::Verifier
 
-use futures::future::BoxFuture;
 use unibus_host::files::{InvitationToken, PublicCard, Root};
+use unibus_macros::compiled_once;
 use unibus_proto::ended::EndedKeys;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
@@ -20,82 +20,76 @@ use crate::trust::replacement::Replacement;
 use crate::trust::rosters::RestoredRoster;
 use crate::{Client, Error, ErrorCode, RoomCreation};
 
+#[compiled_once]
 impl Sealer {
     /// Returns whether the key store is on disk, and so outlives this program.
     #[doc(hidden)]
-    pub fn is_lasting(&self) -> BoxFuture<'_, Result<bool, Error>> {
-        Box::pin(self.verifier.is_lasting())
+    pub async fn is_lasting(&self) -> Result<bool, Error> {
+        self.verifier.is_lasting().await
     }
 
     /// Returns what this device has pinned about a user, or `None` if it has never seen the user. A key that was
     /// [verified](Self::verify), or taken from the user's public card, takes precedence over one that the device has
     /// only seen in a room.
-    pub fn known<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<Acquaintance>, Error>> {
-        Box::pin(self.verifier.known(user))
+    pub async fn known(&self, user: &Handle) -> Result<Option<Acquaintance>, Error> {
+        self.verifier.known(user).await
     }
 
     /// Marks a user's key as verified, by comparing the id of one of the user's devices. `device` must come from the
     /// user directly, and not from a node. Without `user`, it may be a device of any user that this device knows.
     /// Returns the device's user and the updated pin.
-    pub fn verify<'a>(
-        &'a self,
-        device: DeviceId,
-        user: Option<&'a Handle>,
-    ) -> BoxFuture<'a, Result<(Handle, Acquaintance), Error>> {
-        Box::pin(self.verifier.verify(device, user))
+    pub async fn verify(&self, device: DeviceId, user: Option<&Handle>) -> Result<(Handle, Acquaintance), Error> {
+        self.verifier.verify(device, user).await
     }
 
     /// Remembers the key in `card` as the trusted key of its user.
     #[doc(hidden)]
-    pub fn pin_key<'a>(&'a self, card: &'a PublicCard) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.verifier.pin_key(card))
+    pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
+        self.verifier.pin_key(card).await
     }
 
     /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has
     /// [verified](Self::verify) yet.
     #[doc(hidden)]
-    pub fn replaced_keys(&self) -> BoxFuture<'_, Result<Vec<(Handle, ReplacedKey)>, Error>> {
-        Box::pin(self.verifier.replaced_keys())
+    pub async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
+        self.verifier.replaced_keys().await
     }
 
     /// Fetches the last change of a user's key, if an admin has signed one.
     #[doc(hidden)]
-    pub fn replaced_key<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<ReplacedKey>, Error>> {
-        Box::pin(self.verifier.replaced_key(user))
+    pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
+        self.verifier.replaced_key(user).await
     }
 
     /// Returns the fingerprint of the key under which `user` is added to a room: the key that this device
     /// [knows](Self::known), or else the key that has accepted this device's invitation.
     #[doc(hidden)]
-    pub fn fingerprint_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>> {
-        Box::pin(self.verifier.fingerprint_of(user))
+    pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+        self.verifier.fingerprint_of(user).await
     }
 
     /// Deletes the unused invitation of a user. With a root, it also signs the end of the token's key. Needs the
     /// cluster's admin role.
-    pub fn withdraw_invitation<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(self.verifier.withdraw_invitation(user))
+    pub async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
+        self.verifier.withdraw_invitation(user).await
     }
 
     /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
     #[doc(hidden)]
-    pub fn ended_keys(&self) -> BoxFuture<'_, Result<EndedKeys, Error>> {
-        Box::pin(self.verifier.ended_keys())
+    pub async fn ended_keys(&self) -> Result<EndedKeys, Error> {
+        self.verifier.ended_keys().await
     }
 
     /// Returns whether the key store or the trust file pins a room under this subject.
     #[doc(hidden)]
-    pub fn has_pin<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(self.verifier.has_pin(subject))
+    pub async fn has_pin(&self, subject: &Subject) -> Result<bool, Error> {
+        self.verifier.has_pin(subject).await
     }
 
     /// Looks up a room and its members, ordered by handle.
     #[doc(hidden)]
-    pub fn room_with_members<'a>(
-        &'a self,
-        subject: &'a Subject,
-    ) -> BoxFuture<'a, Result<(Room, Vec<RoomMember>), Error>> {
-        Box::pin(self.verifier.room_with_members(subject))
+    pub async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
+        self.verifier.room_with_members(subject).await
     }
 
     /// Fails with `FORBIDDEN` if the trust file would refuse a room that this user creates with this policy.
@@ -106,65 +100,63 @@ impl Sealer {
 
     /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this
     /// device sees them now. It keeps the rules of this sealer's own trust file.
-    pub fn export_trust(&self) -> BoxFuture<'_, Result<Trust, Error>> {
-        Box::pin(self.verifier.export_trust())
+    pub async fn export_trust(&self) -> Result<Trust, Error> {
+        self.verifier.export_trust().await
     }
 
     /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn
     /// of the others.
     #[doc(hidden)]
-    pub fn export_trust_of<'a>(&'a self, subjects: &'a [Subject]) -> BoxFuture<'a, Result<Trust, Error>> {
-        Box::pin(self.verifier.export_trust_of(subjects))
+    pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
+        self.verifier.export_trust_of(subjects).await
     }
 
     /// Lists a room's members as [`room_with_members`](Self::room_with_members) does.
     #[doc(hidden)]
-    pub fn members_after<'a>(&'a self, creation: &'a RoomCreation) -> BoxFuture<'a, Result<Vec<RoomMember>, Error>> {
-        Box::pin(self.verifier.members_after(creation))
+    pub async fn members_after(&self, creation: &RoomCreation) -> Result<Vec<RoomMember>, Error> {
+        self.verifier.members_after(creation).await
     }
 
     /// Returns the members and invitations of an encrypted room, each with the devices that a new message or value is
     /// encrypted for.
     #[doc(hidden)]
-    pub fn readers<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Vec<RoomReader>, Error>> {
-        Box::pin(self.verifier.readers(subject))
+    pub async fn readers(&self, subject: &Subject) -> Result<Vec<RoomReader>, Error> {
+        self.verifier.readers(subject).await
     }
 
     /// Lets this device send plaintext to a subject whose encrypted room was removed, whoever has created the new room.
     /// It applies at once to all programs with this key store. Returns false if there was nothing to accept.
-    pub fn accept_plaintext<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<bool, Error>> {
-        Box::pin(self.verifier.accept_plaintext(subject))
+    pub async fn accept_plaintext(&self, subject: &Subject) -> Result<bool, Error> {
+        self.verifier.accept_plaintext(subject).await
     }
 
     /// Returns the room that the nodes report for `subject`, if the key store pins a different room under that subject.
     #[doc(hidden)]
-    pub fn replacement<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<Replacement>, Error>> {
-        Box::pin(self.verifier.replacement(subject))
+    pub async fn replacement(&self, subject: &Subject) -> Result<Option<Replacement>, Error> {
+        self.verifier.replacement(subject).await
     }
 
     /// Makes this device trust a [new room](Self::replacement) in place of the room that it remembers under the same
     /// subject.
     #[doc(hidden)]
-    pub fn accept_replacement(&self, replacement: Replacement) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async move { self.verifier.accept_replacement(&mut self.state.lock().await.rooms, replacement).await })
+    pub async fn accept_replacement(&self, replacement: Replacement) -> Result<(), Error> {
+        self.verifier.accept_replacement(&mut self.state.lock().await.rooms, replacement).await
     }
 
     /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
     /// that the device refuses the room or some members. Changes nothing. Fails if the roster has a different creation
     /// event, which no restore explains.
-    pub fn restored_roster<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<RestoredRoster>, Error>> {
-        Box::pin(self.verifier.restored_roster(subject))
+    pub async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
+        self.verifier.restored_roster(subject).await
     }
 
     /// Trusts a [restored roster](Self::restored_roster): its members can read what this device publishes from now
     /// on. A lying node looks the same as a restore, so a person must confirm that there was one.
-    pub fn accept_restored<'a>(&'a self, roster: &'a RestoredRoster) -> BoxFuture<'a, Result<(), Error>> {
-        Box::pin(async move {
-            let mut state = self.state.lock().await;
-            // The session's certificate may name a lost event, and readers would refuse its messages.
-            let end_session = |records: &mut Records<'_>, room| records.remove(&OutboundSession::record_name(room));
-            self.verifier.accept_restored(&mut state.rooms, roster, end_session).await
-        })
+    pub async fn accept_restored(&self, roster: &RestoredRoster) -> Result<(), Error> {
+        let mut state = self.state.lock().await;
+        // The session's certificate may name a lost event, and readers would refuse its messages.
+        let end_session = |records: &mut Records<'_>, room| records.remove(&OutboundSession::record_name(room));
+        self.verifier.accept_restored(&mut state.rooms, roster, end_session).await
     }
 
     /// Returns a client that checks room changes against this sealer's key store and trust file, and refuses to sign a
@@ -179,54 +171,46 @@ impl Sealer {
     ///
     /// The lifetime counts from the time of this machine's clock, or from that of the nodes if it is earlier. The error
     /// is `INVALID` if the invitation would have expired already by the nodes' clocks.
-    pub fn invite<'a>(
-        &'a self,
-        token: &'a InvitationToken,
-        terms: &'a InvitationTerms,
-    ) -> BoxFuture<'a, Result<u64, Error>> {
-        Box::pin(async move {
-            let expires_ms = self.verifier.invite(token, terms).await?;
-            for (subject, _) in &terms.rooms {
-                let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
-                Box::pin(self.give_keyrings_to_invitee(&room, &token.user)).await?;
-            }
-            Ok(expires_ms)
-        })
+    pub async fn invite(&self, token: &InvitationToken, terms: &InvitationTerms) -> Result<u64, Error> {
+        let expires_ms = self.verifier.invite(token, terms).await?;
+        for (subject, _) in &terms.rooms {
+            let room = Room { subject: subject.to_string(), ..self.client.room(subject).await? };
+            Box::pin(self.keyrings.give_keyrings_to_invitee(&room, &token.user)).await?;
+        }
+        Ok(expires_ms)
     }
 
     /// Joins the rooms of an invitation, and returns the result for each room with a trust file that pins them. This
     /// identity must already have accepted the invitation, as `unibusctl join` does in its first step. The call can be
     /// repeated. A room that refuses the user does not keep the user out of the others.
-    pub fn join_rooms<'a>(&'a self, token: &'a InvitationToken) -> BoxFuture<'a, Result<Joined, Error>> {
-        Box::pin(async move {
-            let (invitation, inviter) = self.verifier.fetch_verified_invitation(token).await?;
-            let mut trust = self.verifier.trust_file().clone();
-            let mut rooms = Vec::new();
-            for signed in invitation.rooms {
-                let room: RoomInvitation = signed
-                    .decode_unverified()
-                    .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
-                let proof = RoomInvitationProof {
-                    invitation: Some(signed),
-                    user_key: inviter.user_key.clone(),
-                    bundle: inviter.bundle.clone(),
-                };
-                let added = match self.client.join_invited_room(token, &room, proof).await {
-                    Err(error) if error.is_transient() => return Err(error),
-                    added => added,
-                };
-                if added.is_ok() && room.is_pinned {
-                    let (id, roster) = self.verifier.pin_invited_room(&room, &mut trust).await?;
-                    if roster.may_have_keyrings() {
-                        Box::pin(self.take_invitation_keyrings(id, &token.key)).await?;
-                    }
+    pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
+        let (invitation, inviter) = self.verifier.fetch_verified_invitation(token).await?;
+        let mut trust = self.verifier.trust_file().clone();
+        let mut rooms = Vec::new();
+        for signed in invitation.rooms {
+            let room: RoomInvitation = signed
+                .decode_unverified()
+                .map_err(|error| Error::new(ErrorCode::VersionSkew, format!("invitation: {error}")))?;
+            let proof = RoomInvitationProof {
+                invitation: Some(signed),
+                user_key: inviter.user_key.clone(),
+                bundle: inviter.bundle.clone(),
+            };
+            let added = match self.client.join_invited_room(token, &room, proof).await {
+                Err(error) if error.is_transient() => return Err(error),
+                added => added,
+            };
+            if added.is_ok() && room.is_pinned {
+                let (id, roster) = self.verifier.pin_invited_room(&room, &mut trust).await?;
+                if roster.may_have_keyrings() {
+                    Box::pin(self.keyrings.take_invitation_keyrings(id, &token.key)).await?;
                 }
-                let role = room.role();
-                rooms.push((room.subject, added.map(|()| role)));
             }
-            let trust = self.fork().trusting(trust).export_trust().await?;
-            let root = invitation.root[..].try_into().ok().map(Root);
-            Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
-        })
+            let role = room.role();
+            rooms.push((room.subject, added.map(|()| role)));
+        }
+        let trust = self.fork().trusting(trust).export_trust().await?;
+        let root = invitation.root[..].try_into().ok().map(Root);
+        Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
     }
 }

@@ -12,8 +12,8 @@ use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::v1::StateContent;
 
 use crate::Error;
-use crate::e2e::sealer::Sealer;
 use crate::key_store::Records;
+use crate::trust::verifier::Verifier;
 
 /// The minimum time between two saves of the revisions with which this device detects a rollback of key-value entries.
 /// Each save costs an fsync of the key store.
@@ -91,9 +91,9 @@ impl HighestBases {
 
     /// Discards the cached revisions that detect rollbacks, if another program has [reset](Self::forget) the room's
     /// rollback protection in the key store. Returns the number of resets so far.
-    pub async fn refresh(&self, sealer: &Sealer) -> Result<u64, Error> {
-        if sealer.verifier.store().await?.exists() {
-            self.advance_generation(sealer.verifier.read(|records| self.saved_generation(records)).await?);
+    pub async fn refresh(&self, verifier: &Verifier) -> Result<u64, Error> {
+        if verifier.store().await?.exists() {
+            self.advance_generation(verifier.read(|records| self.saved_generation(records)).await?);
         }
         Ok(self.generation())
     }
@@ -111,16 +111,14 @@ impl HighestBases {
 
     /// Returns the place of the newest known value of `key` in the order of that key's values. If a later read returns
     /// a value with a lower place, the node has rolled the key back.
-    pub async fn of_key(&self, sealer: &Sealer, key: &str) -> Result<ValueRank, Error> {
+    pub async fn of_key(&self, verifier: &Verifier, key: &str) -> Result<ValueRank, Error> {
         if let Some(known) = self.in_memory.lock().highest.get(key) {
             return Ok(*known);
         }
-        let saved = match sealer.verifier.store().await?.exists() {
-            true => sealer
-                .verifier
-                .read(|records| records.get(&format!("{}{key}", self.record_prefix)))
-                .await?
-                .unwrap_or_default(),
+        let saved = match verifier.store().await?.exists() {
+            true => {
+                verifier.read(|records| records.get(&format!("{}{key}", self.record_prefix))).await?.unwrap_or_default()
+            }
             false => ValueRank::default(),
         };
         raise_basis(&mut self.in_memory.lock().highest, key, saved);
@@ -129,7 +127,7 @@ impl HighestBases {
 
     /// Returns, for each known key that begins with `prefix`, the place of its newest known value in the order of that
     /// key's values. A value with a lower place is a rollback.
-    pub async fn of_prefix(&self, sealer: &Sealer, prefix: &str) -> Result<BTreeMap<String, ValueRank>, Error> {
+    pub async fn of_prefix(&self, verifier: &Verifier, prefix: &str) -> Result<BTreeMap<String, ValueRank>, Error> {
         let load = |records: &Records<'_>| {
             let mut saved = BTreeMap::new();
             for place in records.names(&format!("{}{prefix}", self.record_prefix))? {
@@ -137,8 +135,7 @@ impl HighestBases {
             }
             Ok(saved)
         };
-        let mut bases =
-            if sealer.verifier.store().await?.exists() { sealer.verifier.read(load).await? } else { BTreeMap::new() };
+        let mut bases = if verifier.store().await?.exists() { verifier.read(load).await? } else { BTreeMap::new() };
         let known = self.in_memory.lock();
         for (key, basis) in known.highest.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix)) {
             raise_basis(&mut bases, key, *basis);
@@ -156,8 +153,8 @@ impl HighestBases {
     }
 
     /// Saves the newly recorded revisions in the key store, at most once per [`SAVE_INTERVAL`].
-    pub async fn save(&self, sealer: &Sealer) -> Result<(), Error> {
-        let now = sealer.client.core.platform.now();
+    pub async fn save(&self, verifier: &Verifier) -> Result<(), Error> {
+        let now = verifier.client().core.platform.now();
         let (generation, unsaved) = {
             let mut known = self.in_memory.lock();
             if known.unsaved.is_empty() || known.saved_at.is_some_and(|at| now - at < SAVE_INTERVAL) {
@@ -166,7 +163,7 @@ impl HighestBases {
             known.saved_at = Some(now);
             (known.generation, std::mem::take(&mut known.unsaved))
         };
-        if !sealer.verifier.is_lasting().await? {
+        if !verifier.is_lasting().await? {
             return Ok(());
         }
         let save = |records: &mut Records<'_>| {
@@ -184,19 +181,19 @@ impl HighestBases {
             }
             Ok(())
         };
-        sealer.verifier.change(save).await
+        verifier.change(save).await
     }
 
     /// Resets the room's rollback protection: forgets the highest revision of every key, and counts the reset as a new
     /// generation.
-    pub async fn forget(&self, sealer: &Sealer) -> Result<(), Error> {
+    pub async fn forget(&self, verifier: &Verifier) -> Result<(), Error> {
         let forget = |records: &mut Records<'_>| {
             records.names(&self.record_prefix)?.iter().for_each(|place| records.remove(place));
             let generation = self.saved_generation(records)?.max(self.generation()) + 1;
             records.put(&self.generation_record_name, &generation);
             Ok(generation)
         };
-        self.advance_generation(sealer.verifier.change(forget).await?);
+        self.advance_generation(verifier.change(forget).await?);
         Ok(())
     }
 }

@@ -14,18 +14,20 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
 use unibus_trust::{ReaderKey, Roster, verify_bundle};
 
+use crate::e2e::keyrings::Keyrings;
 use crate::e2e::keyrings::giving::SharedState;
 use crate::e2e::keyrings::keyring::{Keyring, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
-use crate::e2e::sealer::{Sealer, SealerState};
+use crate::e2e::keyrings::tickets::KeyringReader;
 use crate::error::refusal::Refusal;
 use crate::transport::platform::random;
+use crate::trust::rooms::VerifiedRooms;
 use crate::trust::rosters;
-use crate::trust::verifier::LookupPurpose;
+use crate::trust::verifier::{LookupPurpose, Verifier};
 use crate::{Error, ErrorCode};
 
 /// A verified key, lock or schedule: its plaintext body, and the user key of its author.
-pub(crate) struct VerifiedEntry {
+pub(super) struct VerifiedEntry {
     /// The fingerprint of the user key that vouches for the signing device.
     pub fingerprint: [u8; 32],
     /// The body, decrypted.
@@ -42,9 +44,17 @@ struct StateWriter {
     shares_history: bool,
 }
 
+/// The verified roster of a [`StateSealer`]'s room, and the keyrings that it has opened.
+struct LoadedKeys {
+    rooms: VerifiedRooms,
+    keyrings: KeyringReader,
+}
+
 /// Encrypts, signs and verifies the keys, locks and schedules of one encrypted or signed room.
 pub(crate) struct StateSealer {
-    sealer: Sealer,
+    verifier: Verifier,
+    keyrings: Arc<Keyrings>,
+    state: tokio::sync::Mutex<LoadedKeys>,
     room: RoomId,
     subject: Subject,
     is_encrypted: bool,
@@ -57,14 +67,20 @@ pub(crate) struct StateSealer {
 
 impl StateSealer {
     /// Verifies the room that a node has named for a subject. `None` if it is neither encrypted nor signed.
-    pub async fn of(sealer: Sealer, subject: &Subject, found: &Room) -> Result<Option<Self>, Error> {
-        let mut state = sealer.state.lock().await;
-        let encrypted = sealer.verifier.verify_room(&mut state.rooms, subject, found, LookupPurpose::State).await?;
-        let room = encrypted.or(state.rooms.signed_room(subject.as_str()));
-        drop(state);
+    pub async fn of(
+        verifier: Verifier,
+        keyrings: Arc<Keyrings>,
+        subject: &Subject,
+        found: &Room,
+    ) -> Result<Option<Self>, Error> {
+        let mut rooms = VerifiedRooms::default();
+        let encrypted = verifier.verify_room(&mut rooms, subject, found, LookupPurpose::State).await?;
+        let room = encrypted.or(rooms.signed_room(subject.as_str()));
         let is_encrypted = encrypted.is_some();
         Ok(room.map(|room| Self {
-            sealer,
+            verifier,
+            state: LoadedKeys { rooms, keyrings: KeyringReader::new(keyrings.clone()) }.into(),
+            keyrings,
             room,
             subject: subject.clone(),
             is_encrypted,
@@ -78,16 +94,16 @@ impl StateSealer {
         self.is_encrypted
     }
 
-    pub fn sealer(&self) -> &Sealer {
-        &self.sealer
+    pub fn verifier(&self) -> &Verifier {
+        &self.verifier
     }
 
     /// Shares the encryption keys for the room's key-value entries, locks and schedules with the readers that lack
-    /// them. See [`Sealer::share_state`].
+    /// them. See [`Keyrings::share_state`].
     pub async fn share(&self) -> Result<SharedState, Error> {
-        let mut state = self.sealer.state.lock().await;
-        self.sealer.verifier.load_roster(&mut state.rooms, self.room).await?;
-        self.sealer.share_state(&mut state.rooms, self.room).await
+        let mut state = self.state.lock().await;
+        self.verifier.load_roster(&mut state.rooms, self.room).await?;
+        self.keyrings.share_state(&mut state.rooms, self.room).await
     }
 
     /// Signs the body of a key-value entry, lock or schedule together with its metadata, and encrypts the body if the
@@ -100,7 +116,7 @@ impl StateSealer {
         mut terms: StateTerms,
         body: Bytes,
     ) -> Result<StateContent, Error> {
-        let client = &self.sealer.client;
+        let client = self.verifier.client();
         let place = Place { cluster: client.cluster_id(), room: self.room, kind, name };
         let mut content = StateContent { body, ..StateContent::default() };
         if self.is_encrypted {
@@ -112,8 +128,8 @@ impl StateSealer {
             terms.keyring_id = Bytes::copy_from_slice(&keyring.id());
             content.body = keyring.seal_entry(place, &content.body, random(&client.core.platform));
         } else {
-            let mut state = self.sealer.state.lock().await;
-            self.sealer.verifier.load_roster(&mut state.rooms, self.room).await?;
+            let mut state = self.state.lock().await;
+            self.verifier.load_roster(&mut state.rooms, self.room).await?;
             terms.roster_hash = state.rooms[self.room].head();
             content.actor = Some(client.identity().actor_proof(place.cluster));
         }
@@ -126,9 +142,9 @@ impl StateSealer {
     /// all current schedules. With one keyring for all, they could also decrypt the messages that other schedules
     /// published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
-        let terms = derive_schedule_terms(self.sealer.client.identity(), writer.keyring.terms(), name, body);
-        let keyring = self.sealer.derive_keyring(self.room, terms, 0)?;
-        self.sealer.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
+        let terms = derive_schedule_terms(self.verifier.client().identity(), writer.keyring.terms(), name, body);
+        let keyring = self.keyrings.derive_keyring(self.room, terms, 0)?;
+        self.keyrings.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
             if error.code != ErrorCode::QuotaExceeded {
                 return error;
             }
@@ -139,7 +155,7 @@ impl StateSealer {
             );
             Error { message, ..error }
         })?;
-        self.sealer.back_up_keyring(&keyring).await;
+        self.keyrings.back_up_keyring(&keyring).await;
         Ok(keyring)
     }
 
@@ -147,8 +163,8 @@ impl StateSealer {
     /// reader has expired.
     async fn current_state_writer(&self) -> Result<Arc<StateWriter>, Error> {
         let mut writer = self.writer.lock().await;
-        let mut state = self.sealer.state.lock().await;
-        let now_ms = self.sealer.client.core.platform.wall_ms();
+        let mut state = self.state.lock().await;
+        let now_ms = self.verifier.client().core.platform.wall_ms();
         let is_current = |writer: &Arc<StateWriter>| {
             let has_head =
                 state.rooms.roster(self.room).is_some_and(|it| it.head() == writer.keyring.terms().roster_hash);
@@ -166,20 +182,20 @@ impl StateSealer {
     /// a roster would expose the value to the removed member, because a node sees even a write that it refuses. A
     /// removal by this program is noticed at once, and one by another program within a second.
     async fn is_roster_outdated(&self, roster: &Roster) -> Result<bool, Error> {
-        let now = self.sealer.client.core.platform.now();
-        let saved = self.sealer.verifier.roster_save_count();
+        let now = self.verifier.client().core.platform.now();
+        let saved = self.verifier.roster_save_count();
         let last_store_check = *self.last_store_check.lock();
         if last_store_check.is_some_and(|(at, saved_then)| saved_then == saved && now < at + STORE_CHECK_INTERVAL) {
             return Ok(false);
         }
 
         let is_behind =
-            self.sealer.verifier.read(|records| rosters::is_roster_behind_pins(records, self.room, roster)).await?;
+            self.verifier.read(|records| rosters::is_roster_behind_pins(records, self.room, roster)).await?;
         *self.last_store_check.lock() = (!is_behind).then_some((now, saved));
         Ok(is_behind)
     }
 
-    async fn derive_state_writer(&self, state: &mut SealerState) -> Result<Arc<StateWriter>, Error> {
+    async fn derive_state_writer(&self, state: &mut LoadedKeys) -> Result<Arc<StateWriter>, Error> {
         let subject = &self.subject;
         let no_keyrings = || {
             let message = format!(
@@ -188,12 +204,12 @@ impl StateSealer {
             );
             Error::new(ErrorCode::Invalid, message)
         };
-        let audience = self.sealer.verifier.read_audience(&mut state.rooms, self.room).await?;
+        let audience = self.verifier.read_audience(&mut state.rooms, self.room).await?;
         if !state.rooms[self.room].uses_keyrings() {
             return Err(no_keyrings());
         }
         let keyring =
-            self.sealer.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms }, 0)?;
+            self.keyrings.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms }, 0)?;
         let shares_history = state.rooms[self.room].policy().share_history;
         Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
     }
@@ -208,19 +224,19 @@ impl StateSealer {
     /// if a concurrent write has renewed the keyring since, nothing is done.
     pub async fn renew(&self, renewals_before: u64) -> Result<(), Error> {
         let mut writer = self.writer.lock().await;
-        let mut state = self.sealer.state.lock().await;
+        let mut state = self.state.lock().await;
         if !self.is_encrypted {
-            return self.sealer.verifier.read_roster(&mut state.rooms, self.room).await;
+            return self.verifier.read_roster(&mut state.rooms, self.room).await;
         }
         if self.renewals() != renewals_before {
             return Ok(());
         }
 
         let renewed = writer.insert(self.derive_state_writer(&mut state).await?);
-        self.sealer.put_keyring(&renewed.keyring, &renewed.readers).await?;
+        self.keyrings.put_keyring(&renewed.keyring, &renewed.readers).await?;
         self.renewals.fetch_add(1, Ordering::Relaxed);
-        self.sealer.back_up_keyring(&renewed.keyring).await;
-        self.sealer.share_state(&mut state.rooms, self.room).await.map(drop)
+        self.keyrings.back_up_keyring(&renewed.keyring).await;
+        self.keyrings.share_state(&mut state.rooms, self.room).await.map(drop)
     }
 
     /// Returns whether an entry is encrypted for the room's current readers, so that it need not be encrypted again.
@@ -231,8 +247,8 @@ impl StateSealer {
         }
         let own = self.current_state_writer().await?;
         let id = entry.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default();
-        let mut state = self.sealer.state.lock().await;
-        let found = self.sealer.find_keyring(&mut state, self.room, &id, Bytes::new()).await?;
+        let mut state = self.state.lock().await;
+        let found = state.keyrings.find_keyring(self.room, &id, Bytes::new()).await?;
         let readers = |terms: &KeyringTerms| {
             // Each schedule may have an audience hash of its own.
             let audience = (entry.kind() != StateKind::Schedule).then(|| terms.audience_hash.clone());
@@ -248,52 +264,51 @@ impl StateSealer {
 
     /// Verifies an entry, and returns its body.
     pub async fn open(&self, entry: &StateEntry) -> Result<Result<Bytes, Refusal>, Error> {
-        let mut state = self.sealer.state.lock().await;
-        Ok(self.sealer.open_entry(&mut state, self.room, entry).await?.map(|author| author.body))
+        let LoadedKeys { rooms, keyrings } = &mut *self.state.lock().await;
+        Ok(open_entry(&self.verifier, rooms, keyrings, self.room, entry).await?.map(|author| author.body))
     }
 }
 
-impl Sealer {
-    /// Verifies and decrypts a key-value entry, lock or schedule. The device that the nodes name as its author must
-    /// have signed the entry. That device's user must have had the right to publish, as of the membership event that
-    /// the entry names.
-    pub(crate) async fn open_entry(
-        &self,
-        state: &mut SealerState,
-        room: RoomId,
-        entry: &StateEntry,
-    ) -> Result<Result<VerifiedEntry, Refusal>, Error> {
-        self.verifier.load_roster(&mut state.rooms, room).await?;
-        let place = Place { cluster: self.client.cluster_id(), room, kind: entry.kind(), name: &entry.name };
-        let (Some(content), Ok(user)) = (&entry.content, entry.user.parse::<Handle>()) else {
-            return Ok(Err(Refusal::Forged));
-        };
-        let no_terms = StateTerms::default();
-        let terms = content.terms.as_ref().unwrap_or(&no_terms);
+/// Verifies and decrypts a key-value entry, lock or schedule. The device that the nodes name as its author must
+/// have signed the entry. That device's user must have had the right to publish, as of the membership event that
+/// the entry names.
+pub(super) async fn open_entry(
+    verifier: &Verifier,
+    rooms: &mut VerifiedRooms,
+    keyrings: &mut KeyringReader,
+    room: RoomId,
+    entry: &StateEntry,
+) -> Result<Result<VerifiedEntry, Refusal>, Error> {
+    verifier.load_roster(rooms, room).await?;
+    let place = Place { cluster: verifier.client().cluster_id(), room, kind: entry.kind(), name: &entry.name };
+    let (Some(content), Ok(user)) = (&entry.content, entry.user.parse::<Handle>()) else {
+        return Ok(Err(Refusal::Forged));
+    };
+    let no_terms = StateTerms::default();
+    let terms = content.terms.as_ref().unwrap_or(&no_terms);
 
-        let signed = if !state.rooms[room].policy().encrypt {
-            verify_signed_entry(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
-        } else if terms.keyring_id.is_empty() {
-            Err(Refusal::NotEncrypted)
-        } else {
-            let found = self.find_keyring(state, room, &terms.keyring_id, Bytes::new()).await?;
-            found.and_then(|(keyring, _)| {
-                Ok((open_encrypted_entry(place, entry, content, &keyring)?, keyring.terms().roster_hash.clone()))
-            })
-        };
-        let (author, event) = match signed {
-            Ok((author, event)) => (author, <[u8; 32]>::try_from(&event[..]).unwrap_or_default()),
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-
-        if !state.rooms[room].contains(&event) {
-            self.verifier.read_roster(&mut state.rooms, room).await?;
-        }
-        Ok(match state.rooms[room].role_and_key_after(&user, &event) {
-            Some((role, pinned)) if role >= RoomRole::Member && pinned == author.fingerprint => Ok(author),
-            _ => Err(Refusal::GhostSender),
+    let signed = if !rooms[room].policy().encrypt {
+        verify_signed_entry(place, entry, &user, content).map(|author| (author, terms.roster_hash.clone()))
+    } else if terms.keyring_id.is_empty() {
+        Err(Refusal::NotEncrypted)
+    } else {
+        let found = keyrings.find_keyring(room, &terms.keyring_id, Bytes::new()).await?;
+        found.and_then(|(keyring, _)| {
+            Ok((open_encrypted_entry(place, entry, content, &keyring)?, keyring.terms().roster_hash.clone()))
         })
+    };
+    let (author, event) = match signed {
+        Ok((author, event)) => (author, <[u8; 32]>::try_from(&event[..]).unwrap_or_default()),
+        Err(refusal) => return Ok(Err(refusal)),
+    };
+
+    if !rooms[room].contains(&event) {
+        verifier.read_roster(rooms, room).await?;
     }
+    Ok(match rooms[room].role_and_key_after(&user, &event) {
+        Some((role, pinned)) if role >= RoomRole::Member && pinned == author.fingerprint => Ok(author),
+        _ => Err(Refusal::GhostSender),
+    })
 }
 
 fn verify_signed_entry(

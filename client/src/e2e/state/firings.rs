@@ -10,9 +10,12 @@ use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEAD
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind, StateTerms};
 
-use crate::e2e::sealer::reading::Opened;
-use crate::e2e::sealer::{Sealer, SealerState};
+use super::entries::open_entry;
+use crate::e2e::keyrings::tickets::KeyringReader;
+use crate::e2e::messages::Opened;
 use crate::error::refusal::Refusal;
+use crate::trust::rooms::VerifiedRooms;
+use crate::trust::verifier::Verifier;
 use crate::{Error, Position, Received};
 
 /// The maximum number of schedule occurrences that a reader remembers to detect replays. They take about 6 MiB.
@@ -107,12 +110,17 @@ fn check_due_time(terms: &StateTerms, due_ms: u64, now_ms: u64) -> Result<u64, R
     if occurrence_ms > now_ms.saturating_add(CLOCK_SKEW_MAX_MS) { Err(Refusal::KeyPending) } else { Ok(occurrence_ms) }
 }
 
-impl Sealer {
+impl SeenFirings {
     /// Verifies and decrypts a message that a schedule has published. Removes the header with the schedule's signature
     /// from a valid message, and the body from an invalid one.
-    pub(crate) async fn open_firing(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
-        state.extend_read_range(message.room_id, message.sequence.0);
-        let opened = self.verify_firing(state, &message).await?;
+    pub async fn open(
+        &mut self,
+        verifier: &Verifier,
+        rooms: &mut VerifiedRooms,
+        keyrings: &mut KeyringReader,
+        mut message: Received,
+    ) -> Result<Opened, Error> {
+        let opened = self.verify_firing(verifier, rooms, keyrings, &message).await?;
         if opened.is_ok() {
             message.headers.pop();
         }
@@ -121,56 +129,53 @@ impl Sealer {
     }
 
     async fn verify_firing(
-        &self,
-        state: &mut SealerState,
+        &mut self,
+        verifier: &Verifier,
+        rooms: &mut VerifiedRooms,
+        keyrings: &mut KeyringReader,
         message: &Received,
     ) -> Result<Result<Bytes, Refusal>, Error> {
         let room = message.room_id;
-        let is_encrypted = !state.rooms.is_signed(&message.subject, room);
+        let is_encrypted = !rooms.is_signed(&message.subject, room);
         let Some((entry, due_ms)) = parse_firing(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
-        let author = match self.open_entry(state, room, &entry).await? {
+        let author = match open_entry(verifier, rooms, keyrings, room, &entry).await? {
             Ok(author) => author,
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let may_publish = |state: &SealerState| {
-            let roster = &state.rooms[room];
+        let may_publish = |rooms: &VerifiedRooms| {
+            let roster = &rooms[room];
             let standing = roster.role_and_key_at(&message.user, message.sequence.0);
             standing.is_some_and(|(role, pinned)| role >= RoomRole::Member && pinned == author.fingerprint)
                 && !roster.has_ended_device(&message.device.0, message.sequence.0)
         };
-        if !may_publish(state) {
-            self.verifier.read_roster(&mut state.rooms, room).await?;
+        if !may_publish(rooms) {
+            verifier.read_roster(rooms, room).await?;
         }
-        if !may_publish(state) {
+        if !may_publish(rooms) {
             return Ok(Err(Refusal::GhostSender));
         }
 
         let content = entry.content.unwrap_or_default();
         let schedule = *sha256(&content.signature).first_chunk().expect("a hash has 32 bytes");
-        let now_ms = self.client.core.platform.wall_ms();
+        let now_ms = verifier.client().core.platform.wall_ms();
         let occurrence = match check_due_time(&content.terms.unwrap_or_default(), due_ms, now_ms) {
             Ok(occurrence_ms) => (schedule, occurrence_ms),
             Err(refusal) => return Ok(Err(refusal)),
         };
 
-        let place_in = |state: &SealerState| Position::of(message, state.rooms[room].history());
-        let is_replay = |state: &mut SealerState| {
-            let place = place_in(state);
-            state.seen_firings.is_replay(occurrence, place)
-        };
+        let place_in = |rooms: &VerifiedRooms| Position::of(message, rooms[room].history());
         // A restore that has lost a firing makes it fire again, and the roster tells of that restore.
-        if is_replay(state) {
-            self.verifier.read_roster(&mut state.rooms, room).await?;
+        if self.is_replay(occurrence, place_in(rooms)) {
+            verifier.read_roster(rooms, room).await?;
         }
-        if is_replay(state) {
+        if self.is_replay(occurrence, place_in(rooms)) {
             // A rollback of all disks does the same, and only the position of the first firing tells of it.
-            let first = state.seen_firings.stored_at[&occurrence];
-            if first.time_ms().is_none() || self.client.cut_before(first).await?.is_none() {
+            let first = self.stored_at[&occurrence];
+            if first.time_ms().is_none() || verifier.client().cut_before(first).await?.is_none() {
                 return Ok(Err(Refusal::Replay));
             }
-            let place = place_in(state);
-            state.seen_firings.stored_at.insert(occurrence, place);
+            self.stored_at.insert(occurrence, place_in(rooms));
         }
         Ok(Ok(author.body))
     }
