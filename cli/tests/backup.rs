@@ -683,7 +683,7 @@ fn a_rehearsed_restore_leaves_the_key_store_of_the_live_cluster_alone() {
     home.list_hosts(1, SHARDS);
     home.ok("unibus-node restore saved --hosts cluster.toml --out drill && cp -p dev/admin.identity drill");
     let drill = Dev::start_in(home, "drill");
-    let live_store = || drill.ok("cksum data/unibus/keys/*/*.keys");
+    let live_store = || drill.ok("cksum data/unibus/keys/*/*.keys data/unibus/keys/*/*.pins/*");
     let before = live_store();
 
     drill.ok("unibusctl profile use dev-2 && unibusctl kv put team limit trial");

@@ -161,7 +161,7 @@ fn encrypted_checks_remove_their_rooms_however_they_end() {
     const CHECK: &str = "unibusctl check --warn 60s --critical 60s";
     let dev = Dev::single();
     let has_room = || dev.ok("unibusctl room list 'check.>'").contains("check.");
-    let key_stores = || dev.ok("find data -name '*.keys' -exec cksum {} + || true");
+    let key_stores = || dev.ok("find data -path '*/keys/*' -type f -exec cksum {} + || true");
 
     let before = key_stores();
     dev.ok(&format!("{CHECK} --encrypted && {CHECK} --encrypted"));

@@ -1,10 +1,11 @@
 package unibus
 
-// These tests hold a Go program to the pins of unibusctl. scene.pinned does the same for the lies of lies_test.go.
+// These tests share pins between Go programs and unibusctl. scene.pinned does the same for the lies of lies_test.go.
 
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"unibus/internal/signed"
@@ -21,9 +22,8 @@ func (s *scene) withKeyStore() string {
 func TestEveryRoomThatUnibusctlHasCreatedStaysEncrypted(t *testing.T) {
 	s := newScene(t)
 	dir := s.withKeyStore()
-	// Their records fill several pages of the file.
 	var subjects []string
-	for range 15 {
+	for range 2 {
 		subjects = append(subjects, unique("team.r"))
 		s.alice.ctl("room", "create", subjects[len(subjects)-1])
 	}
@@ -32,7 +32,7 @@ func TestEveryRoomThatUnibusctlHasCreatedStaysEncrypted(t *testing.T) {
 	for _, subject := range subjects {
 		fails(t, errorOf(s.diskless().Room(s.ctx, subject)), ErrCorrupt, "the encrypted room")
 	}
-	done(os.Truncate(ok(filepath.Glob(filepath.Join(dir, "*", "*.keys")))[0], 5000))
+	done(os.Truncate(ok(filepath.Glob(filepath.Join(dir, "*", "*.pins", "subjects-")))[0], 100))
 	fails(t, errorOf(s.diskless().Room(s.ctx, subjects[0])), ErrInvalid, "damaged")
 }
 
@@ -56,7 +56,7 @@ func TestADeviceThatCannotReadItsKeyStoreSendsNoPlaintext(t *testing.T) {
 	s.alice.ctl("room", "remove", subject, "--yes")
 	s.room = ok(s.eve.connect(t).EnsureRoom(s.ctx, subject, Plaintext()))
 	done(s.room.AddMember(s.ctx, s.alice.name, RoleMember))
-	store := ok(filepath.Glob(filepath.Join(dir, "*", "*.keys")))[0]
+	store := ok(filepath.Glob(filepath.Join(dir, "*", "*.pins", "subjects-")))[0]
 
 	done(os.WriteFile(store, []byte("damaged"), 0o600))
 	fails(t, errorOf(s.attempt(s.diskless())), ErrInvalid, "key store")
@@ -86,6 +86,54 @@ func TestTheNextRoomOfAFreedSubjectNeedsAccepting(t *testing.T) {
 	s.refuses(s.diskless(), "unibusctl room accept-new "+subject)
 	s.alice.ctl("room", "accept-new", subject, "--yes")
 	ok(s.attempt(s.diskless()))
+}
+
+func TestAKeyStoreWhosePinsWereNotImportedIsRefusedUntilTheyAre(t *testing.T) {
+	s := newScene(t)
+	dir := s.withKeyStore()
+	s.alice.ctl("pub", s.room.Subject(), "pinned")
+	// An earlier release leaves a file of keys without a folder of pins.
+	done(os.RemoveAll(ok(filepath.Glob(filepath.Join(dir, "*", "*.pins")))[0]))
+
+	alice := s.diskless()
+	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl trust export")
+	s.alice.ctl("trust", "export")
+	ok(s.attempt(alice))
+}
+
+func TestUnibusctlAcceptsARestoreThatOnlyAGoProgramHasNoticed(t *testing.T) {
+	inProtectedRooms(t, func(s *scene) {
+		s.withKeyStore()
+		alice := s.diskless()
+		ok(s.attempt(alice))
+		// The device remembers a removal that the nodes do not have.
+		_, head, err := alice.keys.Head(s.ctx, s.room.id)
+		done(err)
+		removal := &v1.RosterEvent{RoomId: []byte(s.room.id), PreviousHash: head[:], SubjectUser: s.bob.name}
+		done(alice.keys.NoteRemoval(s.room.id, ok(alice.keys.EndedBy(s.ctx, removal))))
+
+		accept := func() string { return s.alice.ctl("room", "accept-restore", s.room.Subject(), "--yes") }
+		same(s.T, "accepted", strings.HasPrefix(accept(), "accepted"), true)
+		ok(s.attempt(alice))
+		same(s.T, "nothing is left", strings.HasPrefix(accept(), "nothing"), true)
+		bobs := ok(s.bob.connect(s.T).Room(s.ctx, s.room.Subject()))
+		same(s.T, "bob reads", texts(s.T, bobs), "for members alone for members alone")
+	})
+}
+
+func TestKvAcceptReachesARunningGoProgram(t *testing.T) {
+	s := newScene(t)
+	bob := s.stateOf(s.bob.connect(t))
+	old := s.put(bob, "k", "old")
+	s.withKeyStore()
+	alice := s.stateOf(s.diskless())
+	s.put(alice, "k", "new")
+	s.gets(alice, old, "ROLLBACK")
+
+	s.alice.ctl("kv", "accept", s.room.Subject(), "--yes")
+
+	s.gets(s.stateOf(s.diskless()), old, "old")
+	s.gets(alice, old, "old")
 }
 
 func TestOnlyTheKeyThatUnibusctlWasGivenIsAdded(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"crypto/ed25519"
 	"encoding/hex"
 	"errors"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -456,19 +455,20 @@ func TestAnEncryptedRoomNeverSendsToItsPlaintextSuccessor(t *testing.T) {
 func TestOnlyAnAdminOfAnEncryptedRoomMakesItsSubjectPlaintext(t *testing.T) {
 	s := newScene(t)
 	subject := s.room.Subject()
-	alice := s.pinned()[0]()
 	bob := s.bob.connect(t)
 	ok(bob.Room(s.ctx, subject))
+	// Only a Go program uses the encrypted room with this key store.
+	s.withKeyStore()
+	alice := s.diskless()
+	ok(s.attempt(alice))
 	done(s.room.Remove(s.ctx))
 	taken := ok(s.eve.connect(t).EnsureRoom(s.ctx, subject, Plaintext()))
 	done(taken.AddMember(s.ctx, s.alice.name, RoleMember))
 	done(taken.AddMember(s.ctx, s.bob.name, RoleMember))
 
 	fails(t, errorOf(bob.Room(s.ctx, subject)), ErrCorrupt, "knew the subject as encrypted")
-	refusal, _ := errors.AsType[*Error](errorOf(alice.Room(s.ctx, subject)))
-	_, advised, _ := strings.Cut(refusal.Remedy, "delete ")
-	file, _, _ := strings.Cut(advised, ", ")
-	done(os.Remove(file))
+	s.refuses(alice, "unibusctl room accept-plaintext "+subject)
+	s.alice.ctl("room", "accept-plaintext", subject, "--yes")
 	ok(s.attempt(alice))
 
 	done(taken.Remove(s.ctx))

@@ -140,7 +140,9 @@ func (s *State) get(ctx context.Context, kind v1.StateKind, name string) (*Entry
 	}
 	// The bound is taken before the request, so that concurrent reads do not accuse each other.
 	var leastBasis e2e.Rank
+	var generation int
 	if s.hasBases(kind) {
+		generation = s.seals.Bases.Generation()
 		leastBasis = s.seals.Bases.OfKey(name)
 	}
 	request := &v1.GetStateRequest{RoomId: []byte(s.room.id), Kind: kind, Name: name}
@@ -157,7 +159,12 @@ func (s *State) get(ctx context.Context, kind v1.StateKind, name string) (*Entry
 	answer.Entry.Kind = kind
 	answer.Entry.Name = name
 	defer s.saveBases()
-	return s.open(ctx, answer.Entry, leastBasis)
+	entry, err := s.open(ctx, answer.Entry, leastBasis)
+	if err == nil && s.hasBases(kind) && entry.isRefusedAs(e2e.Rollback) && s.seals.Bases.Refresh() > generation {
+		// A person has accepted older values since the bound was taken.
+		return s.get(ctx, kind, name)
+	}
+	return entry, err
 }
 
 // open verifies and decrypts an entry. A key whose basis is below leastBasis is an old value.

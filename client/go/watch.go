@@ -191,7 +191,7 @@ func (w *watcher) canReadMore(ctx context.Context) (bool, error) {
 			return err == nil, err
 		}
 	}
-	return w.hasRefusedOld && w.state.seals.Bases.Generation() > w.generation, nil
+	return w.hasRefusedOld && w.state.seals.Bases.Refresh() > w.generation, nil
 }
 
 func (w *watcher) open(ctx context.Context, stored *v1.StateEntry) (Change, error) {
@@ -227,7 +227,7 @@ func (w *watcher) openPut(ctx context.Context, stored *v1.StateEntry) (*Entry, e
 // snapshot reads a snapshot, after which the watch continues.
 func (w *watcher) snapshot(ctx context.Context) (Snapshot, error) {
 	if w.state.hasBases(w.kind) {
-		w.generation = w.state.seals.Bases.Generation()
+		w.generation = w.state.seals.Bases.Refresh()
 		w.leastBases = w.state.seals.Bases.OfPrefix(w.prefix)
 	}
 	for range snapshotAttemptsMax {

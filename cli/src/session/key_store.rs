@@ -1,4 +1,4 @@
-//! Suggests remedies for errors of the key store, the file with this device's keys and trusted rooms.
+//! Suggests remedies for errors of the key store, the files with this device's keys and trusted rooms.
 
 use std::fs;
 use std::io;
@@ -57,6 +57,11 @@ fn to_failure(error: &Error, path: &Path, why: Option<io::ErrorKind>) -> Failure
         None if error.code == ErrorCode::VersionSkew => {
             "the key store is intact; use the newest version of unibusctl that has run on this device".into()
         }
+        None if path.extension().is_some_and(|extension| extension == "pins") => format!(
+            "restore the folder {} from a copy, or move it elsewhere; without it, this device trusts rooms and users as \
+             the nodes show them next, and keys must be compared again",
+            path.display()
+        ),
         None => format!(
             "move the key store {} elsewhere, so that the next command creates new encryption keys; then, to read old \
              messages again, run `unibusctl key backup restore`",
@@ -100,6 +105,8 @@ mod tests {
         assert!(remedy(io::ErrorKind::NotADirectory).contains("XDG_DATA_HOME"));
         assert!(of(None).remedy.unwrap().contains("key backup restore"));
         assert_eq!(of(None).code, "LOCAL");
+        let pins = to_failure(&Error::new(ErrorCode::Corrupt, "why"), &path.with_extension("pins"), None);
+        assert!(pins.remedy.unwrap().starts_with("restore the folder"));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::RoomPolicy;
+use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{Acquaintance, Lineage, Roster, VerifiedDevices};
 
 use crate::{Error, ErrorCode, Reason, RoomCreation};
@@ -95,6 +96,17 @@ impl PinnedRoom {
             admins: lineage.admins.into_iter().map(HexHash).collect(),
             signed: false,
         }
+    }
+
+    /// Creates the entry for a room that the key store pins. Returns `None` if the pins of an earlier release lack a part
+    /// of it.
+    pub fn of_pins(id: RoomId, pins: Pins) -> Option<Self> {
+        let hashes = (pins.creation?, pins.anchor()?);
+        (!pins.subject.is_empty()).then(|| Self::new(&pins.subject, id, hashes, pins.lineage.unwrap_or_default()))
+    }
+
+    fn to_pins(&self) -> Pins {
+        Pins::fixed(&self.subject, self.creation.0, self.anchor.0, self.lineage())
     }
 
     /// Sets whether the room is a signed plaintext room instead of an encrypted one.
@@ -361,18 +373,16 @@ impl Trust {
     /// Fails if a room's membership history (`roster`) contradicts what this trust file records about the room.
     pub(crate) fn check_roster(&self, id: RoomId, roster: &Roster) -> Result<(), Error> {
         let Some(pinned) = self.rooms.get(&id) else { return Ok(()) };
-        if roster.creation() != Some(pinned.creation.0) {
-            return Err(contradiction_error(
-                &pinned.subject,
-                "the room's creation differs from the one in the trust file",
-            ));
-        }
-        if !roster.contains(&pinned.anchor.0) {
-            let what = "the room's membership history (roster) on the node lacks a change that the trust file records, such \
-                 as a member's removal";
-            return Err(contradiction_error(&pinned.subject, what));
-        }
-        Ok(())
+        // Nothing is saved to a trust file, and no notice releases its pins, so neither the time nor notices matter.
+        let what = match pinned.to_pins().judge(roster, &[], 0) {
+            Judgement::Accept(_) => return Ok(()),
+            Judgement::OtherCreation => "the room's creation differs from the one in the trust file",
+            Judgement::Behind => {
+                "the room's membership history (roster) on the node lacks a change that the trust file records, such \
+                 as a member's removal"
+            }
+        };
+        Err(contradiction_error(&pinned.subject, what))
     }
 
     /// Returns the same pins, except that a room's roster may end anywhere after its creation, as it does in a backup

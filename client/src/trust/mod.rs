@@ -17,5 +17,4 @@ pub(crate) mod replacement;
 pub(crate) mod rooms;
 pub(crate) mod rosters;
 pub(crate) mod signed;
-pub(crate) mod trail;
 pub(crate) mod verifier;

@@ -17,7 +17,7 @@ use super::rooms::VerifiedRooms;
 use super::rosters;
 use super::signed::{self, signed_pin_record_name};
 use super::verifier::{LookupPurpose, Verifier};
-use crate::key_store::Records;
+use crate::key_store::{Records, subject_record_name};
 use crate::{Error, ErrorCode, Reason, Situation};
 
 /// The name prefix of the key store's records that remember which encrypted room each subject belongs to.
@@ -25,7 +25,7 @@ const RECORD_PREFIX: &str = "room/";
 
 /// Returns the name of the key store's record that remembers which encrypted room `subject` belongs to.
 pub(crate) fn room_pin_record_name(subject: &str) -> String {
-    format!("{RECORD_PREFIX}{subject}")
+    subject_record_name(RECORD_PREFIX, subject)
 }
 
 /// Loads all rooms that the key store remembers as trusted, in the form of a trust file's entries.
@@ -34,7 +34,7 @@ fn load_room_pins(records: &Records<'_>) -> Result<Vec<PinnedRoom>, Error> {
     for prefix in [RECORD_PREFIX, signed::RECORD_PREFIX] {
         for place in records.names(prefix)? {
             let Some(room) = records.get::<String>(&place)?.and_then(|id| id.parse().ok()) else { continue };
-            let pin = rosters::load_room_pin(records, &place[prefix.len()..], room)?;
+            let pin = PinnedRoom::of_pins(room, rosters::load_pins(records, room)?);
             pins.extend(pin.map(|pin| pin.signed(prefix == signed::RECORD_PREFIX)));
         }
     }
@@ -237,8 +237,9 @@ impl Verifier {
                     records.remove(&place);
                 }
             }
-            rosters::remove_roster_pins(records, room);
-            Ok(())
+            // The room's pins must outlast a crash for as long as the subject is pinned to the room.
+            records.commit()?;
+            rosters::remove_roster_pins(records, room)
         })
         .await?;
         rooms.forget_subject(subject);

@@ -7,16 +7,17 @@ use unibus_proto::reason::phrase::{NODE_LIES, WAS_ENCRYPTED};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_trust::Lineage;
+use unibus_trust::pins::is_in_lost_period;
 
 use super::rooms::VerifiedRooms;
-use super::trail::is_in_lost_period;
 use super::verifier::{LookupPurpose, Verifier};
+use crate::key_store::subject_record_name;
 use crate::{Error, ErrorCode, Reason};
 
 /// Returns the name of the record with the creation time and admins ([`Lineage`]) of the removed encrypted room that
 /// last had `subject`.
 pub(crate) fn former_room_record_name(subject: &str) -> String {
-    format!("former/{subject}")
+    subject_record_name("former/", subject)
 }
 
 impl Verifier {

@@ -1,29 +1,18 @@
 //! Reads rosters from nodes, and compares them with what this device saw before, in any of its programs.
 //!
-//! Signatures alone do not suffice: anybody can sign a new roster for a known room id, and a roster that ends before
-//! a member's removal is validly signed too. The store therefore has two hashes for each room: that of its creation,
-//! and that of its [anchor](Roster::anchor). Events after the anchor only add members, so a node that hides them
-//! gains no reader, and a restore from a backup that lacks them locks nobody out.
-//!
-//! A hash that the store lacks, such as one that an earlier release did not write, is trusted at first sight.
-//!
-//! A signed notice of a restore sets the anchor back along its [`PinTrail`]. The store also has the memberships whose
-//! end this device has seen, so that a member whom the restore brings back is given no keys.
+//! [`Pins::judge`] decides. This file fetches what it needs, and saves the pins that it returns.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ReadRosterResponse;
+use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{Lineage, Roster};
 
 use super::ended::load_ended_keys;
-use super::file::PinnedRoom;
-use super::pins::room_pin_record_name;
 use super::rooms::VerifiedRooms;
-use super::trail::{PinTrail, is_in_lost_period};
 use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
@@ -39,16 +28,16 @@ pub struct RestoredRoster {
 }
 
 impl Verifier {
-    /// Returns the roster that the nodes show for an encrypted room, if it lacks changes that this device has seen, so
-    /// that the device refuses the room or some members.
+    /// Returns the roster that the nodes show for a pinned room, if it lacks changes that this device has seen, so that
+    /// the device refuses the room or some members.
     pub(crate) async fn restored_roster(&self, subject: &Subject) -> Result<Option<RestoredRoster>, Error> {
-        let known: Option<String> = self.read(|records| records.get(&room_pin_record_name(subject.as_str()))).await?;
+        let known = self.load_pinned_room_id(subject.as_str()).await?;
         let Some(room) = known.and_then(|known| known.parse().ok()) else { return Ok(None) };
-        let seen = self.read(|records| RosterPins::load(records, room)).await?;
+        let seen = self.read(|records| load_pins(records, room)).await?;
 
         let mut roster = Roster::new(room, self.client.cluster_id());
         self.fetch_and_apply_events(room, &mut roster, None).await?;
-        seen.check_creation(room, &roster)?;
+        check_pinned_creation(&seen, room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
         roster.merge_ended_memberships(&seen.ended);
         self.report_lost_removals(room, &roster);
@@ -67,8 +56,8 @@ impl Verifier {
         rooms.drop_roster(roster.room);
         self.shared.observer.roster_changed(roster.room, None);
         self.change(|records| {
-            records.put(&anchor_record_name(roster.room), &roster.anchor);
-            records.remove(&ended_memberships_record_name(roster.room));
+            let pins = load_pins(records, roster.room)?.set_back_to(roster.anchor);
+            save_pins(records, roster.room, &pins);
             end_session(records, roster.room);
             Ok(())
         })
@@ -167,25 +156,26 @@ impl Verifier {
         let Some(mut roster) = new.or(rooms.drop_roster(room)) else { return Ok(()) };
         self.shared.trust.check_roster(room, &roster)?;
         self.check_accepted_creation(room, &roster)?;
-        let (mut seen, ended) =
-            self.read(|records| Ok((RosterPins::load(records, room)?, load_ended_keys(records)?))).await?;
+        let (mut seen, ended) = self.read(|records| Ok((load_pins(records, room)?, load_ended_keys(records)?))).await?;
         self.exchange_loaded_ends(ended).await?;
         self.check_invitations_unended(&roster)?;
         let mut read_in = None;
         loop {
-            let trail = self.compare_roster_with_pins(room, &mut roster, &seen).await?;
-            let is_released = trail != seen.trail;
-            let found = seen.updated_for_roster(&mut roster, trail, self.client.core.platform.wall_ms());
+            let found = self.judge_roster(room, &mut roster, &seen).await?;
+            roster.merge_ended_memberships(&found.ended);
             // An anchor is saved once: a program that has run since before a restore must not bring a lost one back.
-            if (found.anchor == compared && found.anchor != seen.anchor && !is_released) || found == seen {
+            let is_set_back =
+                found.anchor() == compared && found.anchor() != seen.anchor() && !seen.is_ahead_of(&roster);
+            if is_set_back || found == seen {
                 break;
             }
-            let saved = self.change(|records| found.save_if_unchanged(records, room, &seen)).await?;
+            let saved = self.change(|records| save_pins_if_unchanged(records, room, &seen, &found)).await?;
             self.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
             if saved == seen {
-                read_in = seen.anchor.map(|_| seen.trail.history()).filter(|history| *history < roster.history());
+                read_in = seen.anchor().map(|_| seen.anchors.history()).filter(|history| *history < roster.history());
                 break;
             }
+            // Another program of this device was faster.
             seen = saved;
         }
 
@@ -201,141 +191,115 @@ impl Verifier {
     /// Returns whether a restore of the cluster has lost a whole room. That is so if, according to a signed notice of
     /// the restore, the room was created after the backup, and this device has not seen the room since the restore.
     pub(crate) async fn is_room_lost_in_restore(&self, room: RoomId) -> Result<bool, Error> {
-        let seen = self.read(|records| RosterPins::load(records, room)).await?;
-        let Some(Lineage { created_ms, .. }) = seen.lineage else { return Ok(false) };
-        let mut notices = self.client.fetch_verified_restore_notices().await?;
-        notices.retain(|notice| is_in_lost_period(notice, created_ms));
-        Ok(seen.trail.roll_back_for_restores(&notices).is_some_and(|rest| rest.pin().is_none()))
+        let seen = self.read(|records| load_pins(records, room)).await?;
+        // Without a time of creation, no notice can cover the room.
+        if seen.lineage.is_none() {
+            return Ok(false);
+        }
+        Ok(seen.is_lost_in_restore(&self.client.fetch_verified_restore_notices().await?))
     }
 
     /// Fails if a room's membership history begins with a different creation event than the one that this device
     /// remembers.
     pub(crate) async fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
-        self.read(|records| RosterPins::load(records, room)).await?.check_creation(room, roster)
+        check_pinned_creation(&self.read(|records| load_pins(records, room)).await?, room, roster)
     }
 
-    /// Fails if a room's membership history contradicts what this device remembers (`seen`), or lacks a remembered
-    /// event whose loss no signed notice of a restore explains. Returns the remembered event hashes that remain valid.
-    async fn compare_roster_with_pins(
-        &self,
-        room: RoomId,
-        roster: &mut Roster,
-        seen: &RosterPins,
-    ) -> Result<PinTrail<[u8; 32]>, Error> {
-        seen.check_creation(room, roster)?;
-        if seen.is_ahead_of(roster) {
+    /// Judges a roster against what this device remembers (`seen`), and returns the pins to save.
+    async fn judge_roster(&self, room: RoomId, roster: &mut Roster, seen: &Pins) -> Result<Pins, Error> {
+        let now_ms = || self.client.core.platform.wall_ms();
+        let mut judgement = seen.judge(roster, &[], now_ms());
+        if judgement == Judgement::Behind {
             // Another program of this device may have read the roster later than this one. Reads are linearizable,
             // so even a lagging node must show the anchor this time.
             self.fetch_and_apply_events(room, roster, None).await?;
             // The roster was replaced if nodes now name another history.
             self.shared.trust.check_roster(room, roster)?;
-            seen.check_creation(room, roster)?;
+            judgement = seen.judge(roster, &[], now_ms());
         }
-        if !seen.is_ahead_of(roster) {
-            return Ok(seen.trail.clone());
+        if judgement == Judgement::Behind {
+            let notices = self.client.fetch_verified_restore_notices().await?;
+            judgement = seen.judge(roster, &notices, now_ms());
         }
 
-        let rest = seen.trail.roll_back_for_restores(&self.client.fetch_verified_restore_notices().await?);
-        rest.filter(|rest| rest.pin().is_none_or(|anchor| roster.contains(&anchor))).ok_or_else(|| {
-            let subject = roster.subject();
-            let message = format!(
-                "{subject}: the room's membership history (roster) on the node lacks a change that this device has \
-                 seen before, such as a member's removal, so nothing was sent. Either {NODE_LIES} (it is faulty or \
-                 compromised), or the cluster has lost data and no signed notice says so. Ask an admin of the cluster. \
-                 If they confirm a restore, they can sign its notice with `unibusctl cert sign-restore`. After a restore \
-                 or a rollback of all disks, you can also run: unibusctl room accept-restore {subject}"
-            );
-            Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
-        })
+        match judgement {
+            Judgement::Accept(pins) => Ok(pins),
+            Judgement::Behind => Err(lost_change_error(roster.subject())),
+            Judgement::OtherCreation => Err(other_creation_error(room)),
+        }
     }
 }
 
-/// What the key store remembers about one room's membership history, so that a node cannot replace that history or roll
-/// it back.
-#[derive(PartialEq, Eq)]
-struct RosterPins {
-    creation: Option<[u8; 32]>,
-    anchor: Option<[u8; 32]>,
-    lineage: Option<Lineage>,
-    /// The hashes of the room's recent membership events that may have taken a right away. The nodes must show the
-    /// newest one. After a confirmed restore of the cluster, an earlier one suffices.
-    trail: PinTrail<[u8; 32]>,
-    /// The ids of the memberships that this device has seen end.
-    ended: BTreeSet<u64>,
+fn check_pinned_creation(pins: &Pins, room: RoomId, roster: &Roster) -> Result<(), Error> {
+    if pins.has_creation_of(roster) { Ok(()) } else { Err(other_creation_error(room)) }
 }
 
-impl RosterPins {
-    fn load(records: &Records<'_>, room: RoomId) -> Result<Self, Error> {
-        let hash = |place: String| records.get::<Option<[u8; 32]>>(&place).map(Option::flatten);
-        let anchor = hash(anchor_record_name(room))?;
-        Ok(Self {
-            creation: hash(creation_record_name(room))?,
-            anchor,
-            lineage: load_lineage(records, room)?,
-            trail: records.get::<PinTrail<_>>(&trail_record_name(room))?.unwrap_or_default().reconciled_with(anchor),
-            ended: records.get(&ended_memberships_record_name(room))?.unwrap_or_default(),
-        })
-    }
+fn other_creation_error(room: RoomId) -> Error {
+    let message = format!(
+        "roster of room {room}: in the membership history that the node returned, the room's creation event differs \
+         from the one that this device saw before. This means that {NODE_LIES} (it is faulty or compromised), so \
+         nothing was sent. Tell the cluster's admins, and use another node"
+    );
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
+}
 
-    /// Returns the updated record to save after `roster` was accepted. `trail` holds the remembered event hashes that
-    /// remain valid. Also adds to `roster` the memberships that this device knows to have ended.
-    fn updated_for_roster(&self, roster: &mut Roster, trail: PinTrail<[u8; 32]>, now_ms: u64) -> Self {
-        let trail = roster.anchor().into_iter().fold(trail, |trail, anchor| trail.push_if_changed(anchor, now_ms));
-        Self {
-            creation: roster.creation(),
-            anchor: roster.anchor(),
-            lineage: Some(roster.lineage()),
-            trail: trail.confirm_in_history(roster.history()),
-            ended: roster.merge_ended_memberships(&self.ended),
-        }
-    }
+fn lost_change_error(subject: &str) -> Error {
+    let message = format!(
+        "{subject}: the room's membership history (roster) on the node lacks a change that this device has seen \
+         before, such as a member's removal, so nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or \
+         the cluster has lost data and no signed notice says so. Ask an admin of the cluster. If they confirm a \
+         restore, they can sign its notice with `unibusctl cert sign-restore`. After a restore or a rollback of all \
+         disks, you can also run: unibusctl room accept-restore {subject}"
+    );
+    Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
+}
 
-    /// Saves this record of a room's membership history if the stored record still equals `expected`, that is, if no
-    /// other program has changed it. Returns the record that was stored before.
-    fn save_if_unchanged(&self, records: &mut Records<'_>, room: RoomId, expected: &Self) -> Result<Self, Error> {
-        let saved = Self::load(records, room)?;
-        if saved == *expected {
-            records.put(&creation_record_name(room), &self.creation);
-            records.put(&anchor_record_name(room), &self.anchor);
-            records.put(&lineage_record_name(room), &self.lineage);
-            records.put(&trail_record_name(room), &self.trail);
-            if self.ended != saved.ended {
-                records.put(&ended_memberships_record_name(room), &self.ended);
-            }
-        }
-        Ok(saved)
-    }
+fn pins_record_name(room: RoomId) -> String {
+    format!("roster/{room}")
+}
 
-    fn check_creation(&self, room: RoomId, roster: &Roster) -> Result<(), Error> {
-        if self.creation.is_none() || self.creation == roster.creation() {
-            return Ok(());
-        }
-        let message = format!(
-            "roster of room {room}: in the membership history that the node returned, the room's creation event \
-             differs from the one that this device saw before. This means that {NODE_LIES} (it is faulty or \
-             compromised), so nothing was sent. Tell the cluster's admins, and use another node"
-        );
-        Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
-    }
+/// Loads what the key store remembers about a room.
+pub(crate) fn load_pins(records: &Records<'_>, room: RoomId) -> Result<Pins, Error> {
+    let pins: Pins = records.get(&pins_record_name(room))?.unwrap_or_default();
+    Ok(if records.is_for_backup() { pins.without_rollback_protection() } else { pins })
+}
 
-    fn is_ahead_of(&self, roster: &Roster) -> bool {
-        self.anchor.is_some_and(|anchor| !roster.contains(&anchor))
+fn save_pins(records: &mut Records<'_>, room: RoomId, pins: &Pins) {
+    match *pins == Pins::default() {
+        true => records.remove(&pins_record_name(room)),
+        false => records.put(&pins_record_name(room), pins),
     }
 }
 
-/// Remembers the membership history of a room that this device has just created. If another program of the device has
-/// recorded the room already, only checks that the creation event is the same.
+/// Saves the `new` pins of a room, unless another program has changed the `expected` ones. Returns the pins that were
+/// stored before.
+fn save_pins_if_unchanged(records: &mut Records<'_>, room: RoomId, expected: &Pins, new: &Pins) -> Result<Pins, Error> {
+    let saved = load_pins(records, room)?;
+    if saved == *expected {
+        save_pins(records, room, new);
+    }
+    Ok(saved)
+}
+
+/// Pins the roster of a room that this device has just created or accepted, and commits that, so that the caller can
+/// pin the subject next. If another program of the device has pinned the room already, only checks that the creation
+/// event is the same.
 pub(crate) fn pin_created_roster(
     records: &mut Records<'_>,
     room: RoomId,
     roster: &mut Roster,
     now_ms: u64,
 ) -> Result<(), Error> {
-    let seen = RosterPins::load(records, room)?;
+    let seen = load_pins(records, room)?;
     if seen.creation.is_some() {
-        return seen.check_creation(room, roster);
+        return check_pinned_creation(&seen, room, roster);
     }
-    seen.updated_for_roster(roster, seen.trail.clone(), now_ms).save_if_unchanged(records, room, &seen).map(drop)
+    let Judgement::Accept(pins) = seen.judge(roster, &[], now_ms) else {
+        return Err(lost_change_error(roster.subject()));
+    };
+    roster.merge_ended_memberships(&pins.ended);
+    save_pins(records, room, &pins);
+    records.commit()
 }
 
 /// Records in the key store which memberships have ended according to a roster, in addition to those that are recorded
@@ -345,70 +309,33 @@ pub(crate) fn save_ended_memberships(
     room: RoomId,
     roster: &mut Roster,
 ) -> Result<(), Error> {
-    let ended = roster.merge_ended_memberships(&RosterPins::load(records, room)?.ended);
-    records.put(&ended_memberships_record_name(room), &ended);
+    let mut pins = load_pins(records, room)?;
+    pins.ended = roster.merge_ended_memberships(&pins.ended);
+    save_pins(records, room, &pins);
     Ok(())
 }
 
-/// Deletes what the key store remembers about a removed room's membership history. The record of which members were
-/// removed stays, because a restore may bring the room back.
-pub(crate) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId) {
-    records.remove(&creation_record_name(room));
-    records.remove(&anchor_record_name(room));
-    records.remove(&lineage_record_name(room));
-    records.remove(&trail_record_name(room));
+/// Deletes the pins of a removed room, except [those that stay](Pins::after_removal).
+pub(crate) fn remove_roster_pins(records: &mut Records<'_>, room: RoomId) -> Result<(), Error> {
+    let pins = load_pins(records, room)?.after_removal();
+    save_pins(records, room, &pins);
+    Ok(())
 }
 
 /// Loads a room's pinned anchor: the hash of the newest roster event that this device has seen and that may have taken
 /// a right away.
 pub(crate) fn load_anchor(records: &Records<'_>, room: RoomId) -> Result<Option<[u8; 32]>, Error> {
-    records.get::<Option<[u8; 32]>>(&anchor_record_name(room)).map(Option::flatten)
+    Ok(load_pins(records, room)?.anchor())
 }
 
 /// Returns whether `roster` is outdated: the key store knows of a membership change that `roster` lacks, or of the
 /// removal of a member to whom `roster` would still give keys.
 pub(crate) fn is_roster_behind_pins(records: &Records<'_>, room: RoomId, roster: &Roster) -> Result<bool, Error> {
-    let seen = RosterPins::load(records, room)?;
+    let seen = load_pins(records, room)?;
     Ok(seen.is_ahead_of(roster) || roster.has_reader_among(&seen.ended))
-}
-
-/// Loads what the key store remembers about a room, as an entry for a trust file. Returns `None` if the store lacks the
-/// hash of the room's creation, or of its newest event that may have taken a right away.
-pub(crate) fn load_room_pin(records: &Records<'_>, subject: &str, room: RoomId) -> Result<Option<PinnedRoom>, Error> {
-    let RosterPins { creation: Some(creation), anchor: Some(anchor), lineage, .. } = RosterPins::load(records, room)?
-    else {
-        return Ok(None);
-    };
-    Ok(Some(PinnedRoom::new(subject, room, (creation, anchor), lineage.unwrap_or_default())))
 }
 
 /// Loads a room's creation time and admins, as this device last saw them.
 pub(crate) fn load_lineage(records: &Records<'_>, room: RoomId) -> Result<Option<Lineage>, Error> {
-    records.get::<Option<Lineage>>(&lineage_record_name(room)).map(Option::flatten)
-}
-
-fn lineage_record_name(room: RoomId) -> String {
-    format!("lineage/{room}")
-}
-
-/// Returns the name of the record with the hash of a room's creation event.
-fn creation_record_name(room: RoomId) -> String {
-    format!("creation/{room}")
-}
-
-/// Returns the name of the record with a room's pinned anchor: the hash of the newest roster event that may have taken
-/// a right away.
-fn anchor_record_name(room: RoomId) -> String {
-    format!("anchor/{room}")
-}
-
-/// Returns the name of the key store's record with the hashes of a room's recent membership events (a [`PinTrail`]), to
-/// which the device can fall back after a restore.
-fn trail_record_name(room: RoomId) -> String {
-    format!("anchors/{room}")
-}
-
-/// Returns the name of the record with the ids of a room's memberships that this device has seen end.
-fn ended_memberships_record_name(room: RoomId) -> String {
-    format!("ended/{room}")
+    Ok(load_pins(records, room)?.lineage)
 }

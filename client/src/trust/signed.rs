@@ -7,6 +7,7 @@ use unibus_trust::Roster;
 
 use super::rooms::VerifiedRooms;
 use super::verifier::Verifier;
+use crate::key_store::subject_record_name;
 use crate::{Error, ErrorCode, Reason};
 
 /// The name prefix of the key store's records that remember which signed room each subject belongs to.
@@ -14,7 +15,7 @@ pub(crate) const RECORD_PREFIX: &str = "signed/";
 
 /// Returns the name of the key store's record that remembers which signed room `subject` belongs to.
 pub(crate) fn signed_pin_record_name(subject: &str) -> String {
-    format!("{RECORD_PREFIX}{subject}")
+    subject_record_name(RECORD_PREFIX, subject)
 }
 
 impl Verifier {

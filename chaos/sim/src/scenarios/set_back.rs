@@ -2,7 +2,7 @@
 //! same key, and a sender repeats the key of a session only for key stores that it knew before, because a thief of
 //! the identity file could ask for it too.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::{Refusal, Sealer};
@@ -190,16 +190,15 @@ impl Scene<'_> {
     }
 }
 
-/// Copies the files of a device: a directory for each cluster, with files in it.
+/// Copies the key store of a device, with all its folders.
 fn copy_files(from: &Path, to: &Path) {
-    let entries = |dir: &Path| -> Vec<PathBuf> {
-        std::fs::read_dir(dir).expect("it is there").map(|entry| entry.expect("readable").path()).collect()
-    };
-    for cluster in entries(from) {
-        let copy = to.join(cluster.file_name().expect("it has a name"));
-        std::fs::create_dir_all(&copy).expect("a directory");
-        for file in entries(&cluster) {
-            std::fs::copy(&file, copy.join(file.file_name().expect("it has a name"))).expect("copied");
+    std::fs::create_dir_all(to).expect("a directory");
+    for entry in std::fs::read_dir(from).expect("it is there").map(|entry| entry.expect("readable")) {
+        let copy = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_files(&entry.path(), &copy);
+        } else {
+            std::fs::copy(entry.path(), copy).expect("copied");
         }
     }
 }

@@ -159,7 +159,7 @@ pub enum KvCommand {
     ///
     /// A device normally refuses such values with the error ROLLBACK, because they could come from a malicious node.
     /// Run this command only if you know that the cluster was restored from a backup. The command also takes effect in
-    /// running programs that use the same key store, except those written in Go.
+    /// running programs that use the same key store.
     #[command(
         before_help = "Examples:\n  unibusctl kv accept shop.config",
         after_help = "Next: unibusctl kv list SUBJECT --values"

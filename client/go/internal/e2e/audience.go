@@ -13,6 +13,7 @@ import (
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
+	"unibus/internal/pinfile"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -69,39 +70,22 @@ func (a *audience) admitInvitees(proofs []*v1.RoomInvitationProof, ended signed.
 	}
 }
 
-// userPin is what a device remembers of a user. Ended holds device ids in hexadecimal.
-type userPin struct {
-	Fingerprint hash
-	Lists       trail
-	Ended       map[string]bool
-	// ReplacedMs is the time of the change that gave the user this key, or 0.
-	ReplacedMs uint64 `json:",omitempty"`
-	// IsUnproven says that the key has replaced a known one on a device without a root. Any key can sign such a change.
-	IsUnproven bool `json:",omitempty"`
-}
-
 // loadedPin is a pin as it was before nodes were asked.
 type loadedPin struct {
-	userPin
-	stored     []byte
-	inKeyStore storedUser
+	userRecords
 	// known is the compared key, or else the one that was met last, or else that of the trust file, or the zero hash.
 	known hash
 }
 
 func (k *Keys) loadUser(user string) (pin loadedPin, err error) {
-	if pin.stored, err = k.pins.load(userRecord(user), &pin.userPin); err == nil {
-		pin.inKeyStore, err = k.store.user(user)
-	}
-	newest := pin.userPin
-	if met := pin.inKeyStore.met; pin.stored == nil || met.Lists.pin().LearntMs > pin.Lists.pin().LearntMs {
-		newest = met
-	}
-	pin.known = cmp.Or(pin.inKeyStore.compared, newest.Fingerprint, k.trust.Users[user].Fingerprint)
+	err = k.pins.read(func(r *pinfile.Records) { pin = k.getLoadedPin(r, user) })
 	return pin, err
 }
 
-func userRecord(user string) string { return "user-" + user }
+func (k *Keys) getLoadedPin(r *pinfile.Records, user string) loadedPin {
+	found := getUser(r, user)
+	return loadedPin{found, cmp.Or(found.compared.Fingerprint, found.met.Fingerprint, k.trust.Users[user].Fingerprint)}
+}
 
 func deviceLie(user, what string) error {
 	const problem = "devices of %s: %s, so " + fault.PhraseNodeLies + " or has lost data; nothing was sent"
@@ -122,10 +106,13 @@ func (k *Keys) readAudience(ctx context.Context, room string) (*audience, error)
 		}
 		// The pins are loaded first, so that a newer list from another process is not taken for a sign of a lie.
 		known := map[string]loadedPin{}
-		for _, user := range r.readers() {
-			if known[user], err = k.loadUser(user); err != nil {
-				return nil, err
+		err = k.pins.read(func(records *pinfile.Records) {
+			for _, user := range r.readers() {
+				known[user] = k.getLoadedPin(records, user)
 			}
+		})
+		if err != nil {
+			return nil, err
 		}
 
 		answer, err := k.fetchAudience(ctx, r)
@@ -303,13 +290,18 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 	case err != nil:
 		return nil, err
 	case found.fingerprint == r.current(user).fingerprint:
-		isNewKey := pin.known != hash{} && pin.known != found.fingerprint && pin.Fingerprint != found.fingerprint
+		isNewKey := pin.known != hash{} && pin.known != found.fingerprint && pin.met.Fingerprint != found.fingerprint
 		if change != nil && isNewKey && k.root != nil {
 			if err := k.checkChange(ctx, change, member.User.KeyChange.Actor); err != nil {
 				return nil, err
 			}
 		}
-		return found, k.meet(ctx, found, pin, change, r.history)
+		var replaced *replacedKey
+		if change != nil {
+			signer := signed.Sum(member.User.KeyChange.Actor.UserKey)
+			replaced = &replacedKey{found.fingerprint, change.ActorUser, signer, change.CreatedMs}
+		}
+		return found, k.meet(ctx, found, pin, replaced, r.history)
 	case change == nil:
 		return nil, deviceLie(user, "a node reports a different key for this user than the room's admins signed")
 	case user == k.identity.Device.User:
@@ -367,7 +359,7 @@ func (d *devices) contradicts(fingerprint hash, list step) string {
 
 // meet compares a user's devices with the trust file and the pin, pins them, and leaves out the devices whose end a
 // restore has lost. The change has led to the user's key, or is nil.
-func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *v1.KeyChange, history uint64) error {
+func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *replacedKey, history uint64) error {
 	isReplaced := change != nil
 	if trusted, ok := k.trust.Users[d.user]; ok && (trusted.Fingerprint == d.fingerprint || !isReplaced) {
 		list := step{Hash: trusted.ListHash, Version: trusted.ListVersion}
@@ -376,42 +368,38 @@ func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *v1.K
 		}
 	}
 
-	compared := pin.inKeyStore.compared
-	met := pin.inKeyStore.met
-	isNewKey := pin.Fingerprint != d.fingerprint
+	compared := pin.compared.Fingerprint
+	isNewKey := pin.met.Fingerprint != d.fingerprint
 	switch {
-	case compared == hash{}, compared == d.fingerprint, met.Fingerprint == d.fingerprint:
+	case compared == hash{}, compared == d.fingerprint, !isNewKey:
 	case !isReplaced:
 		err := fault.Of(deviceLie(d.user, "their key differs from the one that was compared on this device"))
 		return fault.Advise(err, verifyRemedy(d.user))
-	case isNewKey:
+	default:
 		fault.Warn("USER_KEY_CHANGED", "encrypting for a key that has replaced the compared one",
 			"remedy", verifyRemedy(d.user))
 	}
 
-	if met.Fingerprint == d.fingerprint || met.Fingerprint != (hash{}) && !isReplaced {
-		if err := k.compareDevices(ctx, d, &met); err != nil {
-			return err
+	learnt := pin.userRecords
+	if pin.met.Fingerprint == (hash{}) || isNewKey && isReplaced {
+		learnt.met = userPin{Fingerprint: d.fingerprint, sinceMs: nowMs()}
+		if k.root == nil && pin.known != (hash{}) && pin.known != d.fingerprint {
+			learnt.unproven = d.fingerprint
 		}
 	}
-	// A key that a person has verified outweighs the one that Go programs have met.
-	isVerified := compared == d.fingerprint && met.Fingerprint == d.fingerprint
-	if pin.stored == nil || isNewKey && (isReplaced || isVerified) {
-		isUnproven := k.root == nil && pin.known != hash{} && pin.known != d.fingerprint
-		pin.userPin = userPin{Fingerprint: d.fingerprint, IsUnproven: isUnproven}
-	}
-	if err := k.compareDevices(ctx, d, &pin.userPin); err != nil {
+	if err := k.compareDevices(ctx, d, &learnt.met); err != nil {
 		return err
 	}
 
 	d.recipients = slices.DeleteFunc(d.recipients, func(to recipient) bool {
 		return d.ended[hex.EncodeToString(to.name.DeviceId)]
 	})
-	// A record that another process has changed meanwhile may be newer, so it is left as it is.
-	lists := pin.Lists.learn(d.listHash, d.version, history)
-	learnt := userPin{d.fingerprint, lists, d.ended, max(pin.ReplacedMs, change.GetCreatedMs()), pin.IsUnproven}
-	_, err := k.pins.swap(userRecord(d.user), pin.stored, learnt)
-	return err
+	learnt.met.Lists = learnt.met.Lists.learn(d.listHash, d.version, history)
+	learnt.met.Ended = d.ended
+	if isReplaced && change.AtMs >= learnt.replaced.AtMs {
+		learnt.replaced = *change
+	}
+	return k.pins.saveUser(d.user, pin.userRecords, learnt)
 }
 
 // compareDevices refuses devices that contradict a pin, and adds the pin's ended devices to theirs. It drops the lists

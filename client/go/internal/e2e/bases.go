@@ -3,12 +3,12 @@ package e2e
 import (
 	"encoding/hex"
 	"fmt"
-	"maps"
 	"strings"
 	"sync"
 	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/pinfile"
 	v1 "unibus/v1"
 )
 
@@ -53,8 +53,9 @@ func (b Bounds) Raise(key string, basis Rank) bool {
 // Bases remembers the highest basis that this device has seen of each key of a room. The bases of a key rise, so a
 // value with a lower one is an old value that a node shows again, or that a restore has brought back.
 type Bases struct {
-	pins   *pins
-	record string
+	pins *pins
+	// room is the id in hexadecimal.
+	room string
 	// saving keeps a save from undoing Forget.
 	saving sync.Mutex
 
@@ -62,28 +63,81 @@ type Bases struct {
 	highest Bounds
 	unsaved Bounds
 	savedAt time.Time
-	// generation counts the calls of Forget.
+	// generation counts how often the bases have been forgotten.
 	generation int
+	// accepted is the field Accepted of the saved bases when they were last loaded.
+	accepted uint64
 }
+
+// savedBases is the record of a room's bases, which only Go programs read.
+type savedBases struct {
+	// Accepted counts how often `unibusctl kv accept` had run for the room when the bases were saved.
+	Accepted uint64 `json:"accepted"`
+	Highest  Bounds `json:"highest"`
+}
+
+func getAccepted(r *pinfile.Records, room string) (count uint64) {
+	r.Get("accepted/"+room, &count)
+	return count
+}
+
+// getBases returns the bases that have been saved since the last `unibusctl kv accept`.
+func getBases(r *pinfile.Records, room string) savedBases {
+	var saved savedBases
+	r.Get("values/"+room, &saved)
+	if accepted := getAccepted(r, room); saved.Accepted < accepted || saved.Highest == nil {
+		return savedBases{accepted, Bounds{}}
+	}
+	return saved
+}
+
+func putBases(r *pinfile.Records, room string, saved savedBases) { r.Put("values/"+room, saved) }
 
 // loadBases returns the bases of a room, with those that are saved by now.
 func (k *Keys) loadBases(room string) (*Bases, error) {
-	record := "bases-" + hex.EncodeToString([]byte(room))
 	k.mu.Lock()
 	if k.bases[room] == nil {
-		k.bases[room] = &Bases{pins: k.pins, record: record, highest: Bounds{}, unsaved: Bounds{}}
+		k.bases[room] = &Bases{pins: k.pins, room: hex.EncodeToString([]byte(room)), highest: Bounds{}, unsaved: Bounds{}}
 	}
 	b := k.bases[room]
 	k.mu.Unlock()
 
-	var saved Bounds
-	_, err := k.pins.load(record, &saved)
+	var saved savedBases
+	err := k.pins.read(func(r *pinfile.Records) { saved = getBases(r, b.room) })
+	b.followAccepted(saved.Accepted)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for key, basis := range saved {
+	for key, basis := range saved.Highest {
 		b.highest.Raise(key, basis)
 	}
 	return b, err
+}
+
+// followAccepted forgets the bases in memory if `unibusctl kv accept` has run since they were loaded.
+func (b *Bases) followAccepted(accepted uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if accepted > b.accepted {
+		b.accepted = accepted
+		b.clear()
+	}
+}
+
+// clear needs the lock mu.
+func (b *Bases) clear() {
+	clear(b.highest)
+	clear(b.unsaved)
+	b.generation++
+}
+
+// Refresh obeys a `unibusctl kv accept` that has run meanwhile, and returns the Generation. If the pins cannot be read,
+// the bases stay in force.
+func (b *Bases) Refresh() int {
+	var accepted uint64
+	if b.pins.read(func(r *pinfile.Records) { accepted = getAccepted(r, b.room) }) == nil {
+		b.followAccepted(accepted)
+	}
+	return b.Generation()
 }
 
 // OfKey returns the least basis that a key's value may have in an answer that is requested from now on.
@@ -110,7 +164,7 @@ func (b *Bases) OfPrefix(prefix string) Bounds {
 func (b *Bases) Note(key string, basis Rank, expires bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.highest.Raise(key, basis) && !expires && b.pins.dir != "" {
+	if b.highest.Raise(key, basis) && !expires && b.pins.hasKeyStore() {
 		b.unsaved.Raise(key, basis)
 	}
 }
@@ -134,16 +188,24 @@ func (b *Bases) flush() {
 	defer b.saving.Unlock()
 	b.mu.Lock()
 	unsaved := b.unsaved
+	accepted := b.accepted
 	b.unsaved = Bounds{}
 	b.mu.Unlock()
 	if len(unsaved) == 0 {
 		return
 	}
 
-	err := b.change(func(saved Bounds) {
-		for key, basis := range unsaved {
-			saved.Raise(key, basis)
+	err := b.pins.change(func(r *pinfile.Records) {
+		saved := getBases(r, b.room)
+		// These bases may be from before the restore that a person has accepted meanwhile.
+		if saved.Accepted > accepted {
+			b.followAccepted(saved.Accepted)
+			return
 		}
+		for key, basis := range unsaved {
+			saved.Highest.Raise(key, basis)
+		}
+		putBases(r, b.room, saved)
 	})
 	if err != nil {
 		fault.Warn("NOT_SAVED", "the key store could not record which values were seen", "error", err)
@@ -155,11 +217,9 @@ func (b *Bases) Forget() error {
 	b.saving.Lock()
 	defer b.saving.Unlock()
 	b.mu.Lock()
-	clear(b.highest)
-	clear(b.unsaved)
-	b.generation++
+	b.clear()
 	b.mu.Unlock()
-	return b.change(func(saved Bounds) { clear(saved) })
+	return b.pins.change(func(r *pinfile.Records) { r.Remove("values/" + b.room) })
 }
 
 // Generation returns a number that rises whenever the bases are forgotten.
@@ -167,21 +227,4 @@ func (b *Bases) Generation() int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.generation
-}
-
-// change edits the record, and starts again if another process has saved it meanwhile.
-func (b *Bases) change(edit func(Bounds)) error {
-	for {
-		var loaded Bounds
-		before, err := b.pins.load(b.record, &loaded)
-		if err != nil {
-			return err
-		}
-		saved := Bounds{}
-		maps.Copy(saved, loaded)
-		edit(saved)
-		if isSaved, err := b.pins.swap(b.record, before, saved); isSaved || err != nil {
-			return err
-		}
-	}
 }

@@ -149,8 +149,8 @@ func (k *Keys) NoteCreation(e *v1.RosterEvent, document *v1.Signed, history uint
 	}
 
 	// Another program of this device may have read the room already, and then its pin stays.
-	pin := roomPin{c.hash, trail{}.learn(c.hash, 0, history), lineage{e.CreatedMs, []hash{c.creator()}}, nil}
-	if _, err := k.pins.swap(roomRecord(id), nil, pin); err != nil {
+	pin := roomPin{e.Subject, c.hash, trail{}.learn(c.hash, 0, history), lineage{e.CreatedMs, []hash{c.creator()}}, nil}
+	if _, err := k.pins.swapRoom(id, roomPin{}, pin); err != nil {
 		return err
 	}
 	return k.pinCreatedSubject(e)

@@ -10,11 +10,12 @@ import (
 	"sync/atomic"
 
 	"unibus/internal/fault"
+	"unibus/internal/pinfile"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
 
-// endsRecord is the name of the record in the pins, and in the key store.
+// endsRecord is the name of the record in the pins.
 const endsRecord = "ended-keys"
 
 // knownEnds holds the ends of keys that this program knows.
@@ -51,23 +52,15 @@ func (k *Keys) exchangeEnds() error {
 	if k.root == nil {
 		return nil
 	}
-	var stored signed.EndedKeys
-	if err := k.store.load(map[string]any{endsRecord: &stored}); err != nil {
+	var pinned signed.EndedKeys
+	err := k.pins.read(func(r *pinfile.Records) { r.Get(endsRecord, &pinned) })
+	if err != nil || maps.Equal(k.ends.merge(pinned), pinned) {
 		return err
 	}
-	k.ends.merge(stored)
-
-	for {
-		var pinned signed.EndedKeys
-		before, err := k.pins.load(endsRecord, &pinned)
-		all := k.ends.merge(pinned)
-		if err != nil || maps.Equal(all, pinned) {
-			return err
-		}
-		if isSaved, err := k.pins.swap(endsRecord, before, all); isSaved || err != nil {
-			return err
-		}
-	}
+	return k.pins.change(func(r *pinfile.Records) {
+		r.Get(endsRecord, &pinned)
+		r.Put(endsRecord, k.ends.merge(pinned))
+	})
 }
 
 // noticeEnds fetches the new ends if the marks that a node has reported show that there are some. It ignores a failed

@@ -6,11 +6,9 @@ import (
 	"cmp"
 	"context"
 	"crypto/x509"
-	"encoding/hex"
 	"fmt"
 	"maps"
 	"math"
-	"path/filepath"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -44,7 +42,6 @@ type Keys struct {
 	authorities []*x509.Certificate
 	trust       *Trust
 	pins        *pins
-	store       keyStore
 	// root is nil for credentials without one.
 	root *hash
 	ends knownEnds
@@ -79,18 +76,12 @@ func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentia
 		authorities: given.Authorities,
 		trust:       trust,
 		root:        given.Root,
-		pins:        &pins{memory: map[string][]byte{}},
+		pins:        newPins(given.KeyStore, pinFolders(given.Authorities), cluster, given.Identity),
 		bases:       map[string]*Bases{},
 
 		refusesUncertified: given.RefusesUncertified,
 	}
 	k.ends.merge(given.EndedKeys)
-	if given.KeyStore != "" {
-		name := fmt.Sprintf("%x-%x", []byte(cluster), k.identity.Device.DeviceId)
-		folders := pinFolders(given.Authorities)
-		k.pins.useDirs(inEach(filepath.Join(given.KeyStore, "go-pins"), folders, name))
-		k.store = newKeyStore(filepath.Join(given.KeyStore, hex.EncodeToString(cluster)), folders, k.identity)
-	}
 	return k, trust.checkCluster(cluster)
 }
 
@@ -164,17 +155,6 @@ func (k *Keys) Close() {
 	}
 }
 
-// roomPin is what a device remembers of a roster. Signatures alone do not suffice: anybody can sign a new roster for
-// a known id, and a roster that ends before a member's removal is validly signed too.
-type roomPin struct {
-	Creation hash
-	Anchors  trail
-	Lineage  lineage
-	Ended    map[hash]bool
-}
-
-func roomRecord(room string) string { return "room-" + hex.EncodeToString([]byte(room)) }
-
 // refresh reads the new events of a roster, compares it with the trust file and the pins, and pins it. seen is an
 // entry that has reached this device in another way, or nil.
 func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (*roster, error) {
@@ -188,19 +168,20 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 
 	for range AttemptsMax {
 		// The pin is loaded first, so that a newer one from another process is not taken for a sign of a lie.
-		var pin roomPin
-		before, err := k.pins.load(roomRecord(room), &pin)
+		before, err := k.pins.loadRoom(room)
 		if err != nil {
 			return nil, err
 		}
-		stored, err := k.store.room(room)
-		if err != nil {
-			return nil, err
+		known := state.roster.Load()
+		if anchor := before.Anchors.pin().Hash; known != nil && anchor != known.anchor && known.contains(anchor) {
+			// Another program has accepted a restore. The known roster would bring the lost events back into the pin.
+			known = nil
 		}
-		r, err := k.fetchRoster(ctx, room, state.roster.Load(), seen)
+
+		pin := before
+		r, err := k.fetchRoster(ctx, room, known, seen)
 		if err == nil {
-			r.stored = stored
-			err = cmp.Or(k.checkInvitations(r), k.compareRoster(ctx, r, &pin), k.compareRoster(ctx, r, &stored.roomPin))
+			err = cmp.Or(k.checkInvitations(r), k.compareRoster(ctx, r, &pin))
 		}
 		if err != nil {
 			if fault.Of(err).Code == fault.Corrupt {
@@ -213,9 +194,9 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 			fault.Warn("HISTORY_CUT", "the cluster was restored since this device last used the room",
 				"room", r.subject)
 		}
-		maps.Copy(r.ended, pin.Ended)
-		pin = roomPin{r.events[0].hash, pin.Anchors.learn(r.anchor, 0, r.history), r.lineage(), r.ended}
-		if isSaved, err := k.pins.swap(roomRecord(room), before, pin); err != nil {
+		r.pinnedEnded = pin.endedWith(r.ended)
+		pin = roomPin{r.subject, r.events[0].hash, pin.Anchors.learn(r.anchor, 0, r.history), r.lineage(), r.pinnedEnded}
+		if isSaved, err := k.pins.swapRoom(room, before, pin); err != nil {
 			return nil, err
 		} else if isSaved {
 			state.roster.Store(r)
@@ -305,7 +286,8 @@ func (k *Keys) compareRoster(ctx context.Context, r *roster, pin *roomPin) error
 		return nil
 	}
 	const problem = "%s: the roster lacks a change that this device has seen, such as a member's removal"
-	return fault.Advise(fault.New(fault.Corrupt, problem, r.subject), restoreRemedy)
+	remedy := restoreRemedy + "; without a notice, " + k.pins.acceptRemedy("accept-restore", r.subject)
+	return fault.Advise(fault.New(fault.Corrupt, problem, r.subject), remedy)
 }
 
 const restoreRemedy = fault.PhraseNodeLies + ", or the cluster has lost data; an admin who confirms a restore can " +
@@ -343,7 +325,7 @@ func (k *Keys) Resolve(ctx context.Context, subject string, room *v1.Room) (Prot
 			return 0, fault.New(fault.Corrupt, problem, subject, id)
 		}
 	} else if r != nil && (r.policy.Encrypt || r.policy.Sign) {
-		return 0, redirected(subject, subjectPin{Room: []byte(id), IsSigned: r.policy.Sign}, id)
+		return 0, redirected(subject, subjectPin{room: id, isSigned: r.policy.Sign}, id)
 	} else {
 		r = nil
 	}

@@ -125,17 +125,6 @@ func (o *ownKeyring) isCurrent() bool {
 
 // hasPinnedMore reports whether a program of this device may have pinned a change that a roster lacks.
 func (k *Keys) hasPinnedMore(r *roster) bool {
-	var pin roomPin
-	if _, err := k.pins.load(roomRecord(r.room), &pin); err != nil || pin.Anchors.pin().Hash != r.anchor {
-		return true
-	}
-	for membership := range pin.Ended {
-		if !r.ended[membership] {
-			return true
-		}
-	}
-	stored, err := k.store.room(r.room)
-	anchor := stored.Anchors.pin().Hash
-	return err != nil || anchor != r.stored.Anchors.pin().Hash && !r.contains(anchor) ||
-		!slices.Equal(stored.ended, r.stored.ended)
+	pin, err := k.pins.loadRoom(r.room)
+	return err != nil || pin.Anchors.pin().Hash != r.anchor || !slices.Equal(pin.Ended, r.pinnedEnded)
 }

@@ -1,145 +1,139 @@
 package e2e
 
+// This file opens the pins of a device, which Go programs share with unibusctl and the other SDKs.
+
 import (
-	"bytes"
-	"encoding/json"
+	"cmp"
+	"encoding/hex"
 	"errors"
-	"io/fs"
+	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"sync"
 	"syscall"
-	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/pinfile"
+	"unibus/internal/signed"
 )
 
-// A process holds the lock for one write, so a longer wait means that the holder was stopped.
-const lockTimeout = 10 * time.Second
+// keysImportedRecord exists once the Rust SDK has taken over the pins that its releases up to 0.4.0 kept with the keys.
+const keysImportedRecord = "imported/keys"
 
-// The files of a directory that are no records.
-const (
-	lockName    = "lock"
-	draftPrefix = ".new-"
-)
-
-// pins remembers what a device has seen, with one small JSON file for each record. Several processes can share the
-// directory. Without a directory, or if it is read-only, changes stay in memory.
+// pins remembers what a device has seen. It is safe for concurrent use.
 type pins struct {
-	dir        string
-	isReadOnly bool
+	seed []byte
+	// stems are the paths of the device's key stores without their extension. The first belongs to this cluster, and
+	// the others to the clusters from which it was restored. There are none for a program without a key store.
+	stems []string
+	// oldDirs are the corresponding folders in which Go programs up to 0.4.0 kept their pins.
+	oldDirs []string
 
-	mu     sync.Mutex
-	memory map[string][]byte
+	mu sync.Mutex
+	// store is nil until it has been opened.
+	store *pinfile.Store
 }
 
-func (p *pins) failure(err error) error {
-	e := fault.Because(fault.New(fault.Invalid, "pins in %s: %v", p.dir, err), err)
-	return fault.Advise(e, "repair the directory, or name another one in UNIBUS_KEY_STORE")
-}
-
-func (p *pins) read(name string) ([]byte, error) {
-	if stored, ok := p.memory[name]; ok || p.dir == "" {
-		return stored, nil
+// newPins returns the pins in the key store keyStore, or in memory if that is empty. See pinFolders for the folders.
+func newPins(keyStore string, folders []string, cluster signed.Cluster, identity *signed.Identity) *pins {
+	p := &pins{seed: identity.Signer.Seed()}
+	if keyStore == "" {
+		p.store = pinfile.New("", p.seed)
+		return p
 	}
-	stored, err := os.ReadFile(filepath.Join(p.dir, name))
-	if isAbsent(err) {
-		return nil, nil
+	clusterID := hex.EncodeToString(cluster)
+	deviceID := hex.EncodeToString(identity.Device.DeviceId)
+	p.stems = inEach(filepath.Join(keyStore, clusterID), folders, deviceID)
+	p.oldDirs = inEach(filepath.Join(keyStore, "go-pins"), folders, clusterID+"-"+deviceID)
+	return p
+}
+
+func (p *pins) hasKeyStore() bool { return len(p.stems) > 0 }
+
+func (p *pins) read(read func(*pinfile.Records)) error {
+	store, err := p.open()
+	if err != nil {
+		return err
 	}
-	return stored, err
+	return failure(store, store.Read(read))
 }
 
-func isAbsent(err error) bool {
-	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)
+func (p *pins) change(change func(*pinfile.Records)) error {
+	store, err := p.open()
+	if err != nil {
+		return err
+	}
+	return failure(store, store.Change(change))
 }
 
-// load decodes a record, and returns its bytes for swap. A missing record leaves the value as it is.
-func (p *pins) load(name string, record any) ([]byte, error) {
+// open returns the store. It tries again after a failure, so that a remedy needs no restart.
+func (p *pins) open() (*pinfile.Store, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	stored, err := p.read(name)
-	if err == nil && stored != nil {
-		err = json.Unmarshal(stored, record)
-	}
-	if err != nil {
-		return nil, p.failure(err)
-	}
-	return stored, nil
-}
-
-// swap saves a record, and reports false instead if it has changed since it was loaded as before.
-func (p *pins) swap(name string, before []byte, record any) (bool, error) {
-	after, err := json.Marshal(record)
-	if err != nil || bytes.Equal(before, after) {
-		return true, err
+	if p.store != nil {
+		return p.store, nil
 	}
 
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	lock, err := p.lock()
-	if err != nil {
-		return false, p.failure(err)
-	}
-	if lock != nil {
-		defer lock.Close()
-	}
-	current, err := p.read(name)
-	switch {
-	case err != nil:
-	case !bytes.Equal(current, before):
-		return false, nil
-	case lock == nil:
-		p.memory[name] = after
-	default:
-		err = replaceFile(filepath.Join(p.dir, name), after)
-	}
-	if err != nil {
-		return false, p.failure(err)
-	}
-	return true, nil
-}
-
-// lock returns the locked file, or nil if changes stay in memory.
-func (p *pins) lock() (*os.File, error) {
-	if p.dir == "" || p.isReadOnly || len(p.memory) > 0 {
-		return nil, nil
-	}
-	var file *os.File
-	err := os.MkdirAll(p.dir, 0o700)
-	if err == nil {
-		file, err = os.OpenFile(filepath.Join(p.dir, lockName), os.O_CREATE|os.O_RDWR, 0o600)
-	}
-	if err != nil {
-		fault.Warn("NOT_SAVED", "pins stay in memory, because their directory is not writable", "error", err)
-		return nil, nil
-	}
-
-	if err := lockFile(file, syscall.LOCK_EX); err != nil {
-		file.Close()
+	at := max(0, slices.IndexFunc(p.stems, func(stem string) bool {
+		return mayExist(stem+".pins") || mayExist(stem+".keys")
+	}))
+	store := pinfile.New(p.stems[at]+".pins", p.seed)
+	if err := checkKeysImported(store, p.stems[at]+".keys"); err != nil {
 		return nil, err
 	}
-	return file, nil
+	if at > 0 {
+		store = p.copyForRestoredCluster(store)
+	}
+	if err := importGoPins(store, p.oldDirs); err != nil {
+		return nil, failure(store, err)
+	}
+	p.store = store
+	return store, nil
 }
 
-// lockFile waits for a lock, which lasts until the file is closed. The error after lockTimeout is EWOULDBLOCK.
-func lockFile(file *os.File, mode int) error {
-	for begun := time.Now(); ; time.Sleep(5 * time.Millisecond) {
-		err := syscall.Flock(int(file.Fd()), mode|syscall.LOCK_NB)
-		if err != syscall.EWOULDBLOCK || time.Since(begun) > lockTimeout {
-			return err
-		}
+// checkKeysImported refuses a store that may lack pins, because they are still in the file of keys, which only the Rust
+// SDK reads.
+func checkKeysImported(store *pinfile.Store, keys string) error {
+	// The file is looked at first, because the Rust SDK fills it and writes the record under one lock.
+	info, err := os.Stat(keys)
+	if pinfile.IsAbsent(err) || err == nil && info.Size() == 0 {
+		return nil
 	}
+	isImported := false
+	err = cmp.Or(err, store.Read(func(r *pinfile.Records) { r.Get(keysImportedRecord, &isImported) }))
+	if err != nil || isImported {
+		return failure(store, err)
+	}
+	refusal := fault.New(fault.Invalid, "key store %s: its pins have the format of unibus 0.4.0 or earlier", keys)
+	return fault.Advise(refusal, "to convert them, run `unibusctl trust export` of this release once, with this "+
+		"program's credentials and key store")
 }
 
-func replaceFile(path string, content []byte) error {
-	file, err := os.CreateTemp(filepath.Dir(path), draftPrefix)
-	if err != nil {
-		return err
+// failure adds the store and a remedy to an error, and returns nil for nil.
+func failure(store *pinfile.Store, err error) error {
+	remedy := "repair the directory, or name another one in UNIBUS_KEY_STORE"
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, syscall.EWOULDBLOCK):
+		const problem = "key store %s: another program has kept it locked for %v"
+		locked := fault.New(fault.Overloaded, problem, store.Dir(), pinfile.LockTimeout)
+		return fault.Advise(locked, "resume or end that program, then retry")
+	case errors.Is(err, os.ErrPermission):
+		remedy = "let this user read and write the directory and its files"
+	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
+		remedy = "free space on its disk, then retry"
+	case errors.Is(err, pinfile.ErrDamaged):
+		remedy = "run `unibusctl trust export` with this program's credentials and key store, which names a remedy"
 	}
-	defer os.Remove(file.Name())
-	_, err = file.Write(content)
-	if err = errors.Join(err, file.Sync(), file.Close()); err != nil {
-		return err
+	return fault.Advise(fault.Because(fault.New(fault.Invalid, "key store %s: %v", store.Dir(), err), err), remedy)
+}
+
+// acceptRemedy says how a person drops the pin of a subject with a command of `unibusctl room`.
+func (p *pins) acceptRemedy(command, subject string) string {
+	if !p.hasKeyStore() {
+		return "restart this program"
 	}
-	return os.Rename(file.Name(), path)
+	return fmt.Sprintf("run `unibusctl room %s %s` with this program's credentials and key store", command, subject)
 }

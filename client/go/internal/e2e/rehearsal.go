@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"unibus/internal/fault"
+	"unibus/internal/pinfile"
 )
 
 // pinFolders returns the subfolder for the pins of the cluster with these authorities, and then those of the clusters
@@ -54,45 +55,18 @@ func inEach(dir string, folders []string, name string) (paths []string) {
 // mayExist is also true for a path that the program may not inspect, so that unreadable pins never pass for none.
 func mayExist(path string) bool {
 	_, err := os.Stat(path)
-	return !isAbsent(err)
+	return !pinfile.IsAbsent(err)
 }
 
-// useDirs keeps the pins in the first directory, which begins as a copy of the next one that exists.
-func (p *pins) useDirs(dirs []string) {
-	p.dir = dirs[0]
-	at := slices.IndexFunc(dirs, mayExist)
-	if at <= 0 {
-		return
-	}
-	// Another program may have made the copy first.
-	if err := copyPins(dirs[at], p.dir); err != nil && !mayExist(p.dir) {
-		fault.Warn("NOT_SAVED", "the pins of a restored cluster stay in memory", "error", err)
-		p.dir = dirs[at]
-		p.isReadOnly = true
-	}
-}
-
-func copyPins(from, to string) error {
-	entries, err := os.ReadDir(from)
-	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(filepath.Dir(to), 0o700); err != nil {
-		return err
-	}
-	draft, err := os.MkdirTemp(filepath.Dir(to), draftPrefix)
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(draft)
-
-	// A record is replaced and never changed, so both directories can share its file.
-	for _, entry := range entries {
-		if name := entry.Name(); name != lockName && !strings.HasPrefix(name, draftPrefix) {
-			if err := os.Link(filepath.Join(from, name), filepath.Join(draft, name)); err != nil {
-				return err
-			}
+// copyForRestoredCluster returns the store of this cluster, which begins as a copy of the original's.
+func (p *pins) copyForRestoredCluster(original *pinfile.Store) *pinfile.Store {
+	dir := p.stems[0] + ".pins"
+	if mayExist(original.Dir()) {
+		// Another program may have made the copy first.
+		if err := original.CopyTo(dir); err != nil && !mayExist(dir) {
+			fault.Warn("NOT_SAVED", "the pins of a restored cluster stay in memory", "error", err)
+			return pinfile.NewReadOnly(original.Dir(), p.seed)
 		}
 	}
-	return os.Rename(draft, to)
+	return pinfile.New(dir, p.seed)
 }

@@ -4,10 +4,13 @@ import (
 	"crypto/x509"
 	"net/url"
 	"testing"
+
+	"unibus/internal/pinfile"
 )
 
 func TestARestoredClusterHasItsOwnCopyOfThePins(t *testing.T) {
 	dir := t.TempDir()
+	identity := newWorld(t, stored()).alice.identity
 	for _, run := range []struct{ mark, reads, writes string }{
 		{"other:5;", "", "live"},
 		{"unibus-restores:5;", "live", "rehearsed"},
@@ -16,13 +19,13 @@ func TestARestoredClusterHasItsOwnCopyOfThePins(t *testing.T) {
 		{"unibus-restores:5;", "rehearsed", "rehearsed"},
 	} {
 		authorities := []*x509.Certificate{{URIs: []*url.URL{must(url.Parse(run.mark))}}, {}}
-		p := &pins{memory: map[string][]byte{}}
-		p.useDirs(inEach(dir, pinFolders(authorities), "device"))
-
 		var found string
-		must(p.swap("record", must(p.load("record", &found)), run.writes))
-		if found != run.reads {
-			t.Errorf("%s: found %q, expected %q", run.mark, found, run.reads)
+		err := newPins(dir, pinFolders(authorities), cluster, identity).change(func(r *pinfile.Records) {
+			r.Get("room/a", &found)
+			r.Put("room/a", run.writes)
+		})
+		if err != nil || found != run.reads {
+			t.Errorf("%s: found %q and %v, expected %q", run.mark, found, err, run.reads)
 		}
 	}
 }

@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 
+	"unibus/internal/pinfile"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -27,19 +28,9 @@ func (k *Keys) EndedBy(ctx context.Context, removal *v1.RosterEvent) (membership
 // NoteRemoval keeps new keys from a membership, whichever roster the nodes show later. It asks no node.
 func (k *Keys) NoteRemoval(room string, membership hash) error {
 	defer k.state(room).removals.Add(1)
-	for range AttemptsMax {
-		var pin roomPin
-		before, err := k.pins.load(roomRecord(room), &pin)
-		if err != nil {
-			return err
-		}
-		if pin.Ended == nil {
-			pin.Ended = map[hash]bool{}
-		}
-		pin.Ended[membership] = true
-		if isSaved, err := k.pins.swap(roomRecord(room), before, pin); isSaved || err != nil {
-			return err
-		}
-	}
-	return keepsChanging(room)
+	return k.pins.change(func(r *pinfile.Records) {
+		pin := getRoom(r, room)
+		pin.Ended = pin.endedWith(map[hash]bool{membership: true})
+		putRoom(r, room, pin)
+	})
 }

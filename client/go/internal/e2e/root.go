@@ -110,17 +110,16 @@ func (k *Keys) ownKey() hash { return signed.Sum(k.identity.UserKey) }
 func (k *Keys) Fingerprint(ctx context.Context, user string) (hash, error) {
 	pin, err := k.loadUser(user)
 	err = cmp.Or(err, k.exchangeEnds())
-	wasInvited := pin.inKeyStore.invitationKey != nil
-	isUnproven := func(met userPin) bool { return met.IsUnproven && met.Fingerprint == pin.known }
+	wasInvited := pin.invitationKey != nil
 	switch {
 	case err != nil:
 		return hash{}, err
 	case user == k.identity.Device.User:
 		return k.ownKey(), nil
-	case pin.inKeyStore.compared != hash{} && !k.hasEndedForGood(pin.known):
+	case pin.compared.Fingerprint != hash{} && !k.hasEndedForGood(pin.known):
 		return pin.known, nil
 	case k.root == nil && pin.known != hash{}:
-		if isUnproven(pin.userPin) || isUnproven(pin.inKeyStore.met) {
+		if pin.unproven == pin.known {
 			const problem = "%s has a new key, and without a root this device cannot tell whether an admin has made " +
 				"that change; nothing was signed"
 			return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), verifyRemedy(user))
@@ -147,7 +146,7 @@ func (k *Keys) invitedKey(ctx context.Context, user string, pin loadedPin) (hash
 	if err != nil {
 		return hash{}, err
 	}
-	invitation := signed.Sum(pin.inKeyStore.invitationKey[:])
+	invitation := signed.Sum(pin.invitationKey[:])
 	key, err := k.cluster.AcceptedKey(answer.Invitation.GetAcceptance(), user, invitation)
 	if err != nil {
 		const problem = "%s " + fault.PhraseInvitationPending + " that this device made, so nothing was signed"
@@ -176,8 +175,7 @@ func (k *Keys) checkCertified(ctx context.Context, user string, key hash, pin lo
 		return err
 	}
 	change := k.keyChange(answer.User)
-	seenMs := max(pin.ReplacedMs, pin.inKeyStore.met.ReplacedMs)
-	if change.GetUser() != user || signed.Sum(change.UserKey) != key || change.CreatedMs < seenMs {
+	if change.GetUser() != user || signed.Sum(change.UserKey) != key || change.CreatedMs < pin.replaced.AtMs {
 		err := deviceLie(user, "their key differs from the one that was seen before, and no admin has signed the change")
 		return fault.Advise(fault.Of(err), verifyRemedy(user))
 	}

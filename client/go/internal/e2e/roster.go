@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"bytes"
-	"encoding/binary"
 	"errors"
 	"maps"
 	"slices"
@@ -75,14 +74,14 @@ type roster struct {
 	standings map[string][]standing
 	members   int
 	admins    int
-	// ended holds the memberships whose end this device has seen, here or before a restore.
+	// ended holds the memberships that the events have ended.
 	ended map[hash]bool
 	// endedDevices has the height of the first event that names each device as revoked.
 	endedDevices map[string]int
 	// invitationKeys are those with which members have joined.
 	invitationKeys []signed.KeyID
-	// stored is the pin of the key store with which the roster was compared.
-	stored storedRoom
+	// pinnedEnded is the field Ended of the room's pin, which also has the ends that a restore has lost.
+	pinnedEnded []uint64
 
 	// Nobody signs the following fields.
 	bumps             []*v1.EpochBump
@@ -170,7 +169,7 @@ func (r *roster) hasEndedDevice(device []byte, height int) bool {
 func (r *roster) readers() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.standings)), func(user string) bool {
 		member := r.current(user)
-		_, hasEnded := slices.BinarySearch(r.stored.ended, binary.BigEndian.Uint64(member.membership[:]))
+		_, hasEnded := slices.BinarySearch(r.pinnedEnded, membershipID(member.membership))
 		return member.role == noRole || r.ended[member.membership] || hasEnded
 	})
 }
