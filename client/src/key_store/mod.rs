@@ -28,7 +28,7 @@ use chacha20poly1305::aead::KeyInit;
 use chacha20poly1305::{Key, XChaCha20Poly1305};
 use parking_lot::Mutex;
 use ring::hmac;
-use unibus_proto::files::Identity;
+use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
 use zeroize::Zeroizing;
