@@ -617,7 +617,7 @@ fn an_extract_finds_the_keys_that_the_backup_lacks() {
         bob(&format!("sub {room} --from earliest --until-end"));
     }
 
-    // The key of each message is still in bob's mailbox when he extracts its room.
+    // The key of each message is still in bob's mailbox when bob extracts its room.
     for room in ["kept", "removed"] {
         admin(&format!("pub {room} secret"));
         admin("backup create saved");

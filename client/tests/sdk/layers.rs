@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up.
-const LAYERS: [&str; 20] = [
+const LAYERS: [&str; 19] = [
     "error",
     "transport",
     "message",
@@ -22,7 +22,6 @@ const LAYERS: [&str; 20] = [
     "work",
     "request",
     "rooms",
-    "compat",
     "close",
     "credentials",
     "internal",
@@ -103,6 +102,43 @@ fn imports_point_down() {
     }
 }
 
+#[test]
+fn imports_point_down_inside_e2e() {
+    // The parts of one layer must not import each other, so keyrings and letters know nothing of one another.
+    let layers: [&[&str]; 7] = [
+        &["olm_keys", "timeout"],
+        &["messages"],
+        &["backup"],
+        &["keyrings", "letters"],
+        &["digest", "state"],
+        &["sealer"],
+        &["opener"],
+    ];
+    let level = |name: &str| layers.iter().position(|layer| layer.contains(&name));
+    let folder = Path::new(SOURCES).join("e2e");
+    let mut imports = 0;
+
+    for (path, code) in sources(&folder) {
+        let within = path.strip_prefix(&folder).unwrap();
+        let part = words(within.to_str().unwrap()).next().unwrap();
+        if part == "mod" {
+            continue;
+        }
+        let own_level = level(part).unwrap_or_else(|| panic!("{part} has no level"));
+        // In the part's own top file, `super` is `e2e` itself.
+        let is_top = within.components().count() == 1 || within.ends_with(format!("{part}/mod.rs"));
+        let paths = code.replace(if is_top { "super::" } else { "super::super::" }, "crate::e2e::");
+
+        for rest in paths.split("crate::e2e::").skip(1) {
+            let name = words(rest).next().unwrap();
+            let is_below = !rest.starts_with('{') && level(name).is_some_and(|level| level < own_level);
+            assert!(name == part || is_below, "{} imports {name}, which is no part below {part}", path.display());
+            imports += 1;
+        }
+    }
+    assert!(imports > 0);
+}
+
 /// Features add methods to `Client`, and calling one needs no import.
 #[test]
 fn calls_of_the_client_point_down() {
@@ -111,7 +147,7 @@ fn calls_of_the_client_point_down() {
     let sources = layered_sources();
     let mut methods = Vec::new();
     for (level, path, _) in &sources {
-        for block in fs::read_to_string(path).unwrap().split("\nimpl<P: Platform> Client<P> {").skip(1) {
+        for block in fs::read_to_string(path).unwrap().split("\nimpl Client {").skip(1) {
             let signatures = block.split("\n}").next().unwrap().lines().filter(|line| line.starts_with("    pub"));
             let names = signatures.filter_map(|line| words(line.split_once("fn ")?.1).next());
             methods.extend(names.map(|name| (*level, name.to_owned())));
