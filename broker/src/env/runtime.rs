@@ -7,6 +7,7 @@ use std::future::Future;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft_rt_tokio::{TokioInstant, TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
 use unibus_raft_store::env::{AsyncRuntime, Instant};
 
@@ -71,6 +72,8 @@ impl AsyncRuntime for NodeRuntime {
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
+        // Tokio's code for a task is generated once for each type of future.
+        let future: BoxFuture<'static, T::Output> = Box::pin(future);
         TokioRuntime::spawn(future)
     }
 

@@ -2,14 +2,13 @@
 
 use unibus_macros::compiled_once;
 use unibus_proto::v1;
-use unibus_proto::v1::attention_service_client::AttentionServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read attention_list, AttentionServiceClient, list_attention, v1::ListAttentionRequest, v1::ListAttentionResponse);
-unary!(backup_record, AttentionServiceClient, record_backup, v1::RecordBackupRequest, v1::RecordBackupResponse);
+unary!(read attention_list, "AttentionService/ListAttention", v1::ListAttentionRequest, v1::ListAttentionResponse);
+unary!(backup_record, "AttentionService/RecordBackup", v1::RecordBackupRequest, v1::RecordBackupResponse);
 
 #[compiled_once]
 impl Client {

@@ -11,19 +11,18 @@ use unibus_proto::principal::Principal;
 use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, Right, Signed, UserCertificate, UserRole};
 use unibus_trust::{Certified, passes_through};
 
 use super::ending::{certificate_of, common_rights};
 use crate::rpc::certificates::{check_same_root, root_bytes};
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Reason, RoomCreation};
 
-unary!(certificate_put, TrustServiceClient, put_certificate, v1::PutCertificateRequest, v1::PutCertificateResponse);
-unary!(read uncertified_page, TrustServiceClient, list_uncertified, v1::ListUncertifiedRequest, v1::ListUncertifiedResponse);
+unary!(certificate_put, "TrustService/PutCertificate", v1::PutCertificateRequest, v1::PutCertificateResponse);
+unary!(read uncertified_page, "TrustService/ListUncertified", v1::ListUncertifiedRequest, v1::ListUncertifiedResponse);
 
 /// The occasion on which a certificate is signed.
 #[derive(Clone, Copy)]

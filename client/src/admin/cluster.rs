@@ -7,15 +7,16 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read groups_list, ClusterServiceClient, list_groups, v1::ListGroupsRequest, v1::ListGroupsResponse);
-unary!(replicas_verify, ClusterServiceClient, verify, v1::VerifyRequest, v1::VerifyResponse);
-unary!(read config_get, ClusterServiceClient, get_config, v1::GetConfigRequest, v1::GetConfigResponse);
-unary!(read audit_read, ClusterServiceClient, read_audit, v1::ReadAuditRequest, v1::ReadAuditResponse);
-unary!(snapshot_build, ClusterServiceClient, snapshot, v1::SnapshotRequest, v1::SnapshotResponse);
+unary!(read groups_list, "ClusterService/ListGroups", v1::ListGroupsRequest, v1::ListGroupsResponse);
+unary!(replicas_verify, "ClusterService/Verify", v1::VerifyRequest, v1::VerifyResponse);
+unary!(read config_get, "ClusterService/GetConfig", v1::GetConfigRequest, v1::GetConfigResponse);
+unary!(read audit_read, "ClusterService/ReadAudit", v1::ReadAuditRequest, v1::ReadAuditResponse);
+unary!(snapshot_build, "ClusterService/Snapshot", v1::SnapshotRequest, v1::SnapshotResponse);
 
 /// Time limit for the retries of a leadership transfer. It is short, because what prevents a transfer rarely goes away
 /// by retrying.

@@ -11,7 +11,6 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::limits::CERTIFICATE_FILTERS_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, KeyEnd, KeyEndExtent, Signed, User, UserCertificate, UserStatus};
 use unibus_trust::{Certified, is_void, passes_through, signer_ids, verify_invitation_path, verify_key_change};
 
@@ -19,12 +18,12 @@ use super::certify::{Purpose, unsigned_certificate};
 use crate::rpc::certificates::{first_certificate, root_bytes};
 use crate::rpc::paging::list_all;
 use crate::rpc::signing::node_lie_error;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, RoomCreation};
 
-unary!(key_end_put, TrustServiceClient, put_key_end, v1::PutKeyEndRequest, v1::PutKeyEndResponse);
-unary!(read key_uses_page, TrustServiceClient, list_key_uses, v1::ListKeyUsesRequest, v1::ListKeyUsesResponse);
+unary!(key_end_put, "TrustService/PutKeyEnd", v1::PutKeyEndRequest, v1::PutKeyEndResponse);
+unary!(read key_uses_page, "TrustService/ListKeyUses", v1::ListKeyUsesRequest, v1::ListKeyUsesResponse);
 
 /// Number of rooms that are looked up or certified at a time.
 const CONCURRENT_ROOMS: usize = 16;

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use unibus_macros::compiled_once;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::erasure_service_client::ErasureServiceClient;
 use unibus_proto::v1::{self, Wipe};
 
 use crate::rpc::rooms::RoomKey;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
 /// The interval at which the client asks the nodes whether a wipe (the removal of deleted messages from their files)
@@ -19,9 +18,9 @@ const WIPE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// wipe deleted messages from their files. A node that only restarts is back by then.
 const UNREACHABLE_POLLS_MAX: u32 = 6;
 
-unary!(erase_message, ErasureServiceClient, erase_message, v1::EraseMessageRequest, v1::EraseMessageResponse);
-unary!(begin_wipe, ErasureServiceClient, begin_wipe, v1::BeginWipeRequest, v1::BeginWipeResponse);
-unary!(get_wipe, ErasureServiceClient, get_wipe, v1::GetWipeRequest, v1::GetWipeResponse);
+unary!(erase_message, "ErasureService/EraseMessage", v1::EraseMessageRequest, v1::EraseMessageResponse);
+unary!(begin_wipe, "ErasureService/BeginWipe", v1::BeginWipeRequest, v1::BeginWipeResponse);
+unary!(get_wipe, "ErasureService/GetWipe", v1::GetWipeRequest, v1::GetWipeResponse);
 
 #[compiled_once]
 impl Client {

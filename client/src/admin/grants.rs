@@ -5,18 +5,17 @@ use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::grant_service_client::GrantServiceClient;
 use unibus_proto::v1::{self, Grant, Right};
 
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(grant_add, GrantServiceClient, add_grant, v1::AddGrantRequest, v1::AddGrantResponse);
-unary!(grant_remove, GrantServiceClient, remove_grant, v1::RemoveGrantRequest, v1::RemoveGrantResponse);
-unary!(read grants_page, GrantServiceClient, list_grants, v1::ListGrantsRequest, v1::ListGrantsResponse);
-unary!(read access_check, GrantServiceClient, check_access, v1::CheckAccessRequest, v1::CheckAccessResponse);
+unary!(grant_add, "GrantService/AddGrant", v1::AddGrantRequest, v1::AddGrantResponse);
+unary!(grant_remove, "GrantService/RemoveGrant", v1::RemoveGrantRequest, v1::RemoveGrantResponse);
+unary!(read grants_page, "GrantService/ListGrants", v1::ListGrantsRequest, v1::ListGrantsResponse);
+unary!(read access_check, "GrantService/CheckAccess", v1::CheckAccessRequest, v1::CheckAccessResponse);
 
 #[compiled_once]
 impl Client {

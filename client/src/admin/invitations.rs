@@ -10,35 +10,27 @@ use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, Ro
 
 use crate::rpc::paging::list_all;
 use crate::rpc::rooms::ROSTER_CONFLICTS_MAX;
-use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
 unary!(
     invitation_create,
-    InvitationServiceClient,
-    create_invitation,
+    "InvitationService/CreateInvitation",
     v1::CreateInvitationRequest,
     v1::CreateInvitationResponse
 );
 unary!(
     read invitations_page,
-    InvitationServiceClient,
-    list_invitations,
+    "InvitationService/ListInvitations",
     v1::ListInvitationsRequest,
     v1::ListInvitationsResponse
 );
-unary!(
-    read invitation_get,
-    InvitationServiceClient,
-    get_invitation,
-    v1::GetInvitationRequest,
-    v1::GetInvitationResponse
-);
+unary!(read invitation_get, "InvitationService/GetInvitation", v1::GetInvitationRequest, v1::GetInvitationResponse);
 unary!(
     invitation_withdraw,
-    InvitationServiceClient,
-    withdraw_invitation,
+    "InvitationService/WithdrawInvitation",
     v1::WithdrawInvitationRequest,
     v1::WithdrawInvitationResponse
 );

@@ -2,21 +2,19 @@
 
 use unibus_macros::compiled_once;
 use unibus_proto::v1;
-use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
-use unibus_proto::v1::spare_service_client::SpareServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read nodes_list, ClusterServiceClient, list_nodes, v1::ListNodesRequest, v1::ListNodesResponse);
-unary!(node_add, ClusterServiceClient, add_node, v1::AddNodeRequest, v1::AddNodeResponse);
-unary!(node_drain, ClusterServiceClient, drain_node, v1::DrainNodeRequest, v1::DrainNodeResponse);
-unary!(node_undrain, ClusterServiceClient, undrain_node, v1::UndrainNodeRequest, v1::UndrainNodeResponse);
-unary!(node_move, ClusterServiceClient, move_node, v1::MoveNodeRequest, v1::MoveNodeResponse);
-unary!(node_remove, ClusterServiceClient, remove_node, v1::RemoveNodeRequest, v1::RemoveNodeResponse);
-unary!(node_replace, ClusterServiceClient, replace_node, v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
-unary!(spares_set, SpareServiceClient, set_spares, v1::SetSparesRequest, v1::SetSparesResponse);
+unary!(read nodes_list, "ClusterService/ListNodes", v1::ListNodesRequest, v1::ListNodesResponse);
+unary!(node_add, "ClusterService/AddNode", v1::AddNodeRequest, v1::AddNodeResponse);
+unary!(node_drain, "ClusterService/DrainNode", v1::DrainNodeRequest, v1::DrainNodeResponse);
+unary!(node_undrain, "ClusterService/UndrainNode", v1::UndrainNodeRequest, v1::UndrainNodeResponse);
+unary!(node_move, "ClusterService/MoveNode", v1::MoveNodeRequest, v1::MoveNodeResponse);
+unary!(node_remove, "ClusterService/RemoveNode", v1::RemoveNodeRequest, v1::RemoveNodeResponse);
+unary!(node_replace, "ClusterService/ReplaceNode", v1::ReplaceNodeRequest, v1::ReplaceNodeResponse);
+unary!(spares_set, "SpareService/SetSpares", v1::SetSparesRequest, v1::SetSparesResponse);
 
 #[compiled_once]
 impl Client {

@@ -3,21 +3,20 @@
 use unibus_host::files::Identity;
 use unibus_macros::compiled_once;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
-use unibus_proto::v1::policy_service_client::PolicyServiceClient;
 use unibus_proto::v1::{self, ClusterPolicy, DeviceKind};
 
 use crate::rpc::paging::list_all;
-use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
-unary!(read policy_get, PolicyServiceClient, get_policy, v1::GetPolicyRequest, v1::GetPolicyResponse);
-unary!(policy_set, PolicyServiceClient, set_policy, v1::SetPolicyRequest, v1::SetPolicyResponse);
+unary!(read policy_get, "PolicyService/GetPolicy", v1::GetPolicyRequest, v1::GetPolicyResponse);
+unary!(policy_set, "PolicyService/SetPolicy", v1::SetPolicyRequest, v1::SetPolicyResponse);
 unary!(
     read plaintext_page,
-    PolicyServiceClient,
-    list_plaintext_rooms,
+    "PolicyService/ListPlaintextRooms",
     v1::ListPlaintextRoomsRequest,
     v1::ListPlaintextRoomsResponse
 );

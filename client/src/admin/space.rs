@@ -3,15 +3,14 @@
 use unibus_macros::compiled_once;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
-use unibus_proto::v1::space_service_client::SpaceServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read quotas_get, SpaceServiceClient, get_quotas, v1::GetQuotasRequest, v1::GetQuotasResponse);
-unary!(read usage_page, SpaceServiceClient, list_room_usage, v1::ListRoomUsageRequest, v1::ListRoomUsageResponse);
-unary!(quota_set, SpaceServiceClient, set_quota, v1::SetQuotaRequest, v1::SetQuotaResponse);
+unary!(read quotas_get, "SpaceService/GetQuotas", v1::GetQuotasRequest, v1::GetQuotasResponse);
+unary!(read usage_page, "SpaceService/ListRoomUsage", v1::ListRoomUsageRequest, v1::ListRoomUsageResponse);
+unary!(quota_set, "SpaceService/SetQuota", v1::SetQuotaRequest, v1::SetQuotaResponse);
 
 #[compiled_once]
 impl Client {

@@ -9,24 +9,23 @@ use unibus_proto::ended::{End, KeyId};
 use unibus_proto::id::Handle;
 use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
 use unibus_trust::{Certified, verify_key_change};
 
 use super::certify::unsigned_certificate;
 use super::ending::{certificate_of, common_rights};
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
-unary!(user_add, UserServiceClient, add_user, v1::AddUserRequest, v1::AddUserResponse);
-unary!(read user_get, UserServiceClient, get_user, v1::GetUserRequest, v1::GetUserResponse);
-unary!(read users_page, UserServiceClient, list_users, v1::ListUsersRequest, v1::ListUsersResponse);
-unary!(user_set_role, UserServiceClient, set_user_role, v1::SetUserRoleRequest, v1::SetUserRoleResponse);
-unary!(user_revoke, UserServiceClient, revoke_user, v1::RevokeUserRequest, v1::RevokeUserResponse);
-unary!(user_rekey, UserServiceClient, rekey_user, v1::RekeyUserRequest, v1::RekeyUserResponse);
-unary!(user_reinstate, UserServiceClient, reinstate_user, v1::ReinstateUserRequest, v1::ReinstateUserResponse);
+unary!(user_add, "UserService/AddUser", v1::AddUserRequest, v1::AddUserResponse);
+unary!(read user_get, "UserService/GetUser", v1::GetUserRequest, v1::GetUserResponse);
+unary!(read users_page, "UserService/ListUsers", v1::ListUsersRequest, v1::ListUsersResponse);
+unary!(user_set_role, "UserService/SetUserRole", v1::SetUserRoleRequest, v1::SetUserRoleResponse);
+unary!(user_revoke, "UserService/RevokeUser", v1::RevokeUserRequest, v1::RevokeUserResponse);
+unary!(user_rekey, "UserService/RekeyUser", v1::RekeyUserRequest, v1::RekeyUserResponse);
+unary!(user_reinstate, "UserService/ReinstateUser", v1::ReinstateUserRequest, v1::ReinstateUserResponse);
 
 #[compiled_once]
 impl Client {

@@ -249,14 +249,7 @@ impl Store {
         platform: &SharedPlatform,
         read: impl FnOnce(&Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        {
-            let files = self.lock(platform, false).await?;
-            let records = Records::new(self, platform, files);
-            if !upgrade::is_due(&records)? {
-                return read(&records);
-            }
-        }
-        Box::pin(self.change(platform, |records| read(records))).await
+        read(&self.begin_reading(platform).await?)
     }
 
     /// Reads and changes records, and commits the changes unless `change` fails.
@@ -265,6 +258,24 @@ impl Store {
         platform: &SharedPlatform,
         change: impl FnOnce(&mut Records<'_>) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        let mut records = self.begin_change(platform).await?;
+        let result = change(&mut records)?;
+        records.commit()?;
+        Ok(result)
+    }
+
+    async fn begin_reading(&self, platform: &SharedPlatform) -> Result<Records<'_>, Error> {
+        {
+            let files = self.lock(platform, false).await?;
+            let records = Records::new(self, platform, files);
+            if !upgrade::is_due(&records)? {
+                return Ok(records);
+            }
+        }
+        self.begin_change(platform).await
+    }
+
+    async fn begin_change(&self, platform: &SharedPlatform) -> Result<Records<'_>, Error> {
         let is_writing = self.unwritable()?.is_none();
         // Somebody may have removed the store while this program was running.
         if is_writing && keys_file::is_empty(&self.keys_path)? {
@@ -275,9 +286,7 @@ impl Store {
         if upgrade::is_due(&records)? {
             upgrade::run(&mut records)?;
         }
-        let result = change(&mut records)?;
-        records.commit()?;
-        Ok(result)
+        Ok(records)
     }
 
     /// Locks the files once no other program does. A reader gets `None` if the store is not on disk.

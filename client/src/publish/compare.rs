@@ -8,19 +8,18 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::{self, FoundId};
 
 use super::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::e2e::Sealer;
 use crate::e2e::digest::hash_messages;
-use crate::transport::core::unary;
+use crate::transport::unary::unary;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Received, RoomPublisher};
 
 /// Number of ranges of sequences that the nodes record for a batch. They list no messages beyond these.
 const LISTED_RUNS_MAX: usize = 64;
 
-unary!(read look_up_ids, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
+unary!(read look_up_ids, "MessageService/Publish", v1::PublishRequest, v1::PublishResponse);
 
 impl Client {
     /// Looks up what a room remembers about up to 256 message ids.

@@ -9,12 +9,12 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, ProducerId};
 use unibus_proto::limits::{PRODUCER_LIFETIME, PRODUCER_OPENING, PRODUCER_QUESTION};
 use unibus_proto::v1;
-use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::publish_outcome::Outcome as MessageOutcome;
 
 use super::publisher::Publisher;
-use crate::transport::core::{Core, unary};
+use crate::transport::core::Core;
 use crate::transport::link::LONG_ROUND_TRIP;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
 /// Time that is allowed for a connection's background tasks to write a small request to the socket.
@@ -87,7 +87,7 @@ impl FromStr for ResumePoint {
     }
 }
 
-unary!(publish_once, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
+unary!(publish_once, "MessageService/Publish", v1::PublishRequest, v1::PublishResponse);
 
 #[compiled_once]
 impl Client {

@@ -93,12 +93,9 @@ fn is_of_ended_key(found: &KeyUse, ending: &Ending) -> bool {
     }
 }
 
-/// Returns a function that names `step` at the start of an error's message, unless it is there already.
+/// Returns a function that names `step` at the start of an error's message.
 fn during(step: String) -> impl FnOnce(Error) -> Error {
-    move |error| match error.message.starts_with(&step) {
-        true => error,
-        false => Error { message: format!("{step}: {}", error.message), ..error },
-    }
+    move |error| Error { message: format!("{step}: {}", error.message), ..error }
 }
 
 impl Unibus {

@@ -8,19 +8,18 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NOT_CERTIFIED;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, CertificatePath, GetCertificatesResponse, RoomPolicy, RosterEvent};
 use unibus_trust::{Certified, CreatorStanding, is_void, signer_ids, verify_create, verify_unended_certificates};
 
 use super::rooms::RoomKey;
 use super::signing::node_lie_error;
 use super::spare_admin::is_agent_answer_room;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Reason};
 
-unary!(read room_creation_get, TrustServiceClient, get_room_creation, v1::GetRoomCreationRequest, v1::GetRoomCreationResponse);
-unary!(read certificates_get, TrustServiceClient, get_certificates, v1::GetCertificatesRequest, GetCertificatesResponse);
+unary!(read room_creation_get, "TrustService/GetRoomCreation", v1::GetRoomCreationRequest, v1::GetRoomCreationResponse);
+unary!(read certificates_get, "TrustService/GetCertificates", v1::GetCertificatesRequest, GetCertificatesResponse);
 
 /// The verified content of the signed event that created a room.
 #[derive(Clone, Debug)]

@@ -9,12 +9,12 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{ClusterId, ProducerId, RequestId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;
-use unibus_proto::v1::auth_service_client::AuthServiceClient;
 
 use super::signing::{Pins, RosterChain};
-use crate::transport::core::{Core, unary};
+use crate::transport::core::Core;
 use crate::transport::nodes::Target;
 use crate::transport::platform::{Platform, SharedPlatform, random};
+use crate::transport::unary::unary;
 use crate::{ClientConfig, ClientEvent, Error};
 
 /// A signed-in client of a cluster. Cheap to clone; all clones share connections and token.
@@ -56,7 +56,7 @@ impl std::fmt::Debug for Client {
     }
 }
 
-unary!(read who, AuthServiceClient, who_am_i, v1::WhoAmIRequest, v1::WhoAmIResponse);
+unary!(read who, "AuthService/WhoAmI", v1::WhoAmIRequest, v1::WhoAmIResponse);
 
 #[compiled_once]
 impl Client {

@@ -7,26 +7,19 @@ use unibus_host::files::Identity;
 use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{DeviceId, Handle};
-use unibus_proto::v1::device_service_client::DeviceServiceClient;
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
 
 use super::signing::node_lie_error;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
 /// The maximum number of attempts to change the caller's device list. An attempt is repeated if another change of the
 /// list was stored first.
 const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
 
-unary!(
-    devices_publish,
-    DeviceServiceClient,
-    publish_device_list,
-    v1::PublishDeviceListRequest,
-    v1::PublishDeviceListResponse
-);
-unary!(read devices_get, DeviceServiceClient, get_device_list, v1::GetDeviceListRequest, v1::GetDeviceListResponse);
+unary!(devices_publish, "DeviceService/PublishDeviceList", v1::PublishDeviceListRequest, v1::PublishDeviceListResponse);
+unary!(read devices_get, "DeviceService/GetDeviceList", v1::GetDeviceListRequest, v1::GetDeviceListResponse);
 
 #[compiled_once]
 impl Client {

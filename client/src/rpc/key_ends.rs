@@ -2,16 +2,15 @@
 //! so a client asks only when there is news.
 
 use unibus_proto::ended::{End, EndedKeys, KeyId};
-use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
 use unibus_trust::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
 
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read key_ends_page, TrustServiceClient, list_key_ends, v1::ListKeyEndsRequest, v1::ListKeyEndsResponse);
+unary!(read key_ends_page, "TrustService/ListKeyEnds", v1::ListKeyEndsRequest, v1::ListKeyEndsResponse);
 
 impl Client {
     /// Returns the newest end of a key that this client knows.

@@ -2,17 +2,16 @@
 
 use unibus_macros::compiled_once;
 use unibus_proto::v1;
-use unibus_proto::v1::keyring_service_client::KeyringServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read audience_get, KeyringServiceClient, get_audience, v1::GetAudienceRequest, v1::GetAudienceResponse);
-unary!(keyring_put, KeyringServiceClient, put_keyring, v1::PutKeyringRequest, v1::PutKeyringResponse);
-unary!(read keyring_get, KeyringServiceClient, get_keyring, v1::GetKeyringRequest, v1::GetKeyringResponse);
-unary!(read keyrings_list, KeyringServiceClient, list_keyrings, v1::ListKeyringsRequest, v1::ListKeyringsResponse);
-unary!(wraps_add, KeyringServiceClient, add_wraps, v1::AddWrapsRequest, v1::AddWrapsResponse);
+unary!(read audience_get, "KeyringService/GetAudience", v1::GetAudienceRequest, v1::GetAudienceResponse);
+unary!(keyring_put, "KeyringService/PutKeyring", v1::PutKeyringRequest, v1::PutKeyringResponse);
+unary!(read keyring_get, "KeyringService/GetKeyring", v1::GetKeyringRequest, v1::GetKeyringResponse);
+unary!(read keyrings_list, "KeyringService/ListKeyrings", v1::ListKeyringsRequest, v1::ListKeyringsResponse);
+unary!(wraps_add, "KeyringService/AddWraps", v1::AddWrapsRequest, v1::AddWrapsResponse);
 
 #[compiled_once]
 impl Client {

@@ -2,21 +2,20 @@
 
 use unibus_macros::compiled_once;
 use unibus_proto::v1;
-use unibus_proto::v1::key_service_client::KeyServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, RoomKey};
 
-unary!(keys_publish, KeyServiceClient, publish_keys, v1::PublishKeysRequest, v1::PublishKeysResponse);
-unary!(keys_claim, KeyServiceClient, claim_keys, v1::ClaimKeysRequest, v1::ClaimKeysResponse);
-unary!(read sealed_last, KeyServiceClient, last_sealed, v1::LastSealedRequest, v1::LastSealedResponse);
-unary!(mail_send, KeyServiceClient, send_mail, v1::SendMailRequest, v1::SendMailResponse);
-unary!(mailbox_read, KeyServiceClient, read_mailbox, v1::ReadMailboxRequest, v1::ReadMailboxResponse);
-unary!(mail_take, KeyServiceClient, take_mail, v1::TakeMailRequest, v1::TakeMailResponse);
-unary!(backup_begin, KeyServiceClient, begin_backup, v1::BeginBackupRequest, v1::BeginBackupResponse);
-unary!(backup_put, KeyServiceClient, put_backup, v1::PutBackupRequest, v1::PutBackupResponse);
-unary!(read backup_read, KeyServiceClient, read_backup, v1::ReadBackupRequest, v1::ReadBackupResponse);
+unary!(keys_publish, "KeyService/PublishKeys", v1::PublishKeysRequest, v1::PublishKeysResponse);
+unary!(keys_claim, "KeyService/ClaimKeys", v1::ClaimKeysRequest, v1::ClaimKeysResponse);
+unary!(read sealed_last, "KeyService/LastSealed", v1::LastSealedRequest, v1::LastSealedResponse);
+unary!(mail_send, "KeyService/SendMail", v1::SendMailRequest, v1::SendMailResponse);
+unary!(mailbox_read, "KeyService/ReadMailbox", v1::ReadMailboxRequest, v1::ReadMailboxResponse);
+unary!(mail_take, "KeyService/TakeMail", v1::TakeMailRequest, v1::TakeMailResponse);
+unary!(backup_begin, "KeyService/BeginBackup", v1::BeginBackupRequest, v1::BeginBackupResponse);
+unary!(backup_put, "KeyService/PutBackup", v1::PutBackupRequest, v1::PutBackupResponse);
+unary!(read backup_read, "KeyService/ReadBackup", v1::ReadBackupRequest, v1::ReadBackupResponse);
 
 #[compiled_once]
 impl Client {

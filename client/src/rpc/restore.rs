@@ -7,22 +7,15 @@ use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::restore_consumer_request::Step;
-use unibus_proto::v1::restore_service_client::RestoreServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Position, RoomKey};
 
-unary!(read find_cut, RestoreServiceClient, find_cut, v1::FindCutRequest, v1::FindCutResponse);
-unary!(
-    restore_consumer,
-    RestoreServiceClient,
-    restore_consumer,
-    v1::RestoreConsumerRequest,
-    v1::RestoreConsumerResponse
-);
-unary!(read restores_list, RestoreServiceClient, list_restores, v1::ListRestoresRequest, v1::ListRestoresResponse);
-unary!(put_notice, RestoreServiceClient, put_restore_notice, v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
+unary!(read find_cut, "RestoreService/FindCut", v1::FindCutRequest, v1::FindCutResponse);
+unary!(restore_consumer, "RestoreService/RestoreConsumer", v1::RestoreConsumerRequest, v1::RestoreConsumerResponse);
+unary!(read restores_list, "RestoreService/ListRestores", v1::ListRestoresRequest, v1::ListRestoresResponse);
+unary!(put_notice, "RestoreService/PutRestoreNotice", v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
 #[compiled_once]
 impl Client {

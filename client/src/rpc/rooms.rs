@@ -8,14 +8,12 @@ use unibus_proto::limits::PAGE_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::message_service_client::MessageServiceClient;
-use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_ref};
 
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Received};
 
 /// The maximum number of times that a roster change is signed again because a concurrent change came first. More
@@ -174,13 +172,13 @@ pub struct CreatedRoom {
     pub created: bool,
 }
 
-unary!(create, RoomServiceClient, create_room, v1::CreateRoomRequest, v1::CreateRoomResponse);
-unary!(read get_room, RoomServiceClient, get_room, v1::GetRoomRequest, v1::GetRoomResponse);
-unary!(read rooms_page, RoomServiceClient, list_rooms, v1::ListRoomsRequest, v1::ListRoomsResponse);
-unary!(read members_page, RoomServiceClient, list_members, v1::ListMembersRequest, v1::ListMembersResponse);
-unary!(read read_roster, RoomServiceClient, read_roster, v1::ReadRosterRequest, v1::ReadRosterResponse);
-unary!(purge, RoomServiceClient, purge_room, v1::PurgeRoomRequest, v1::PurgeRoomResponse);
-unary!(read fetch_range, MessageServiceClient, fetch_range, v1::FetchRangeRequest, v1::FetchRangeResponse);
+unary!(create, "RoomService/CreateRoom", v1::CreateRoomRequest, v1::CreateRoomResponse);
+unary!(read get_room, "RoomService/GetRoom", v1::GetRoomRequest, v1::GetRoomResponse);
+unary!(read rooms_page, "RoomService/ListRooms", v1::ListRoomsRequest, v1::ListRoomsResponse);
+unary!(read members_page, "RoomService/ListMembers", v1::ListMembersRequest, v1::ListMembersResponse);
+unary!(read read_roster, "RoomService/ReadRoster", v1::ReadRosterRequest, v1::ReadRosterResponse);
+unary!(purge, "RoomService/PurgeRoom", v1::PurgeRoomRequest, v1::PurgeRoomResponse);
+unary!(read fetch_range, "MessageService/FetchRange", v1::FetchRangeRequest, v1::FetchRangeResponse);
 
 #[compiled_once]
 impl Client {

@@ -14,16 +14,15 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::room_service_client::RoomServiceClient;
 use unibus_proto::v1::{self, RoomInvitation, RoomPolicy, RosterEntry, RosterEvent, RosterOp, Signed};
 
 use super::rooms::{ROSTER_CONFLICTS_MAX, RoomKey};
 use super::succession::Memberships;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Reason};
 
-unary!(append_roster, RoomServiceClient, append_roster, v1::AppendRosterRequest, v1::AppendRosterResponse);
+unary!(append_roster, "RoomService/AppendRoster", v1::AppendRosterRequest, v1::AppendRosterResponse);
 
 /// The state of a room, derived from the hash chain of its roster events. The events' signatures are not verified.
 #[derive(Clone)]

@@ -5,15 +5,15 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt};
 use unibus_macros::compiled_once;
 use unibus_proto::v1;
-use unibus_proto::v1::auth_service_client::AuthServiceClient;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::transport::core::{CallFuture, Rpc, unary};
+use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(read status_get, ClusterServiceClient, get_status, v1::GetStatusRequest, v1::GetStatusResponse);
-unary!(read node_clock, AuthServiceClient, challenge, v1::ChallengeRequest, v1::ChallengeResponse);
+unary!(read status_get, "ClusterService/GetStatus", v1::GetStatusRequest, v1::GetStatusResponse);
+unary!(read node_clock, "AuthService/Challenge", v1::ChallengeRequest, v1::ChallengeResponse);
 
 /// Time limit for another node's status: enough to connect and ask at a round trip of 300 ms.
 const PEER_STATUS_TIMEOUT: Duration = Duration::from_secs(3);

@@ -7,24 +7,27 @@ use bytes::Bytes;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::succession_service_client::SuccessionServiceClient;
 use unibus_proto::v1::{self, RoomRole, RosterEvent, RosterOp};
 
 use super::signing::RosterChain;
 use crate::rpc::paging::list_all;
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, RoomKey};
 
-unary!(read dependencies_page, SuccessionServiceClient, list_dependencies, v1::ListDependenciesRequest, v1::ListDependenciesResponse);
+unary!(
+    read dependencies_page,
+    "SuccessionService/ListDependencies",
+    v1::ListDependenciesRequest,
+    v1::ListDependenciesResponse
+);
 unary!(
     consumer_hand_over,
-    SuccessionServiceClient,
-    hand_over_consumer,
+    "SuccessionService/HandOverConsumer",
     v1::HandOverConsumerRequest,
     v1::HandOverConsumerResponse
 );
-unary!(room_free, SuccessionServiceClient, free_room, v1::FreeRoomRequest, v1::FreeRoomResponse);
+unary!(room_free, "SuccessionService/FreeRoom", v1::FreeRoomRequest, v1::FreeRoomResponse);
 
 /// Maximum number of devices that one roster event ends. They take 10 KiB of the 16 KiB that an event may have.
 const ENDED_DEVICES_PER_EVENT: usize = 512;

@@ -8,19 +8,25 @@ use unibus_proto::limits::STATE_WRITER_LIFETIME;
 use unibus_proto::v1;
 use unibus_proto::v1::state_service_client::StateServiceClient;
 
-use crate::transport::core::{CallFuture, Core, Rpc, unary};
+use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
 /// Maximum time for which a write is retried. It is well within the time for which nodes remember the write's answer.
 const WRITE_RETRY_TIMEOUT: Duration = Duration::from_secs(STATE_WRITER_LIFETIME.as_secs() / 2);
 
-unary!(read get_state, StateServiceClient, get_state, v1::GetStateRequest, v1::GetStateResponse);
-unary!(read list_state, StateServiceClient, list_state, v1::ListStateRequest, v1::ListStateResponse);
-unary!(wait watch_state, StateServiceClient, watch_state, v1::WatchStateRequest, v1::WatchStateResponse);
-unary!(renew_lock, StateServiceClient, renew_lock, v1::RenewLockRequest, v1::RenewLockResponse);
-unary!(read find_missing_wraps, StateServiceClient, find_missing_wraps, v1::FindMissingWrapsRequest, v1::FindMissingWrapsResponse);
+unary!(read get_state, "StateService/GetState", v1::GetStateRequest, v1::GetStateResponse);
+unary!(read list_state, "StateService/ListState", v1::ListStateRequest, v1::ListStateResponse);
+unary!(wait watch_state, "StateService/WatchState", v1::WatchStateRequest, v1::WatchStateResponse);
+unary!(renew_lock, "StateService/RenewLock", v1::RenewLockRequest, v1::RenewLockResponse);
+unary!(
+    read find_missing_wraps,
+    "StateService/FindMissingWraps",
+    v1::FindMissingWrapsRequest,
+    v1::FindMissingWrapsResponse
+);
 
 /// A client's pool of writer ids that have no write in flight, each with the serial number of its last write. The nodes
 /// recognize a retried write of a key, lock or schedule by that id and number.

@@ -63,7 +63,7 @@ pub(crate) struct Core {
 
 /// The kind of a call, which determines how it is sent and retried.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum CallKind {
+pub(crate) enum CallKind {
     /// A call that changes nothing, and is not retried.
     Probe,
     /// A call that changes state.
@@ -81,7 +81,7 @@ enum CallKind {
 /// here.
 pub(crate) type CallFuture<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 /// A response whose type is erased, so that the retry loop is compiled only once.
-type UntypedResponse = Box<dyn Any + Send>;
+pub(super) type UntypedResponse = Box<dyn Any + Send + Sync>;
 type AttemptFn<'a> = dyn Fn(Rpc) -> CallFuture<UntypedResponse> + Send + Sync + 'a;
 
 /// The connection and the sign-in token for one attempt of a call.
@@ -202,18 +202,8 @@ impl Core {
         Ok(topology)
     }
 
-    /// Makes a call that changes state, and retries it at other nodes until it gets a final answer or its time limit
-    /// ends. Every call of the API is safe to repeat.
-    pub fn call<'a, T: Send + 'static>(
-        &'a self,
-        target: &'a Target,
-        attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
-    ) -> BoxFuture<'a, Result<T, Error>> {
-        self.call_with_retries(self.config.patience, target, CallKind::Change, attempt)
-    }
-
     /// Makes a call without signing in. `attempt` must not use [`Rpc::request`].
-    pub fn call_anonymously<'a, T: Send + 'static>(
+    pub fn call_anonymously<'a, T: Send + Sync + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
@@ -222,7 +212,7 @@ impl Core {
     }
 
     /// Makes a long-running call, such as a long poll, on a connection where it does not hold up other calls.
-    pub fn wait<'a, T: Send + 'static>(
+    pub fn wait<'a, T: Send + Sync + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
@@ -231,7 +221,7 @@ impl Core {
     }
 
     /// Makes a call that changes nothing. While the first node is silent, the call is also sent to another one.
-    pub fn read<'a, T: Send + 'static>(
+    pub fn read<'a, T: Send + Sync + 'static>(
         &'a self,
         target: &'a Target,
         attempt: impl Fn(Rpc) -> CallFuture<T> + Send + Sync + 'a,
@@ -240,7 +230,7 @@ impl Core {
     }
 
     /// Like [`read`](Self::read), but with the time limit `patience` if that is shorter than the client's.
-    pub fn read_within<'a, T: Send + 'static>(
+    pub fn read_within<'a, T: Send + Sync + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
@@ -249,8 +239,9 @@ impl Core {
         self.call_with_retries(self.config.patience.min(patience), target, CallKind::Read, attempt)
     }
 
-    /// Like [`call`](Self::call), but with the time limit `patience` if that is shorter than the client's.
-    pub fn call_within<'a, T: Send + 'static>(
+    /// Makes a call that changes state, and retries it at other nodes until it gets a final answer, or until `patience`
+    /// or the client's shorter time limit ends. Every call of the API is safe to repeat.
+    pub fn call_within<'a, T: Send + Sync + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
@@ -260,7 +251,7 @@ impl Core {
     }
 
     /// Makes a call that changes nothing, without retries, and within `patience` or the client's shorter time limit.
-    pub fn probe<'a, T: Send + 'static>(
+    pub fn probe<'a, T: Send + Sync + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
@@ -278,7 +269,7 @@ impl Core {
 
     /// Runs the retry loop for a call. It erases the type of the response meanwhile, so that the loop is compiled only
     /// once.
-    fn call_with_retries<'a, T: Send + 'static>(
+    fn call_with_retries<'a, T: Send + Sync + 'static>(
         &'a self,
         patience: Duration,
         target: &'a Target,
@@ -295,7 +286,7 @@ impl Core {
         })
     }
 
-    async fn call_until_final(
+    pub(super) async fn call_until_final(
         &self,
         patience: Duration,
         target: &Target,
@@ -443,31 +434,3 @@ pub(crate) fn request_topology(rpc: Rpc) -> CallFuture<GetTopologyResponse> {
     let request = rpc.request(GetTopologyRequest {});
     Box::pin(async move { ClusterServiceClient::new(rpc.channel).get_topology(request).await })
 }
-
-/// Defines a method of `Core` that makes one unary RPC with retries. Prefix the arguments with `read` for a call that
-/// changes nothing, or with `wait` for a long poll.
-macro_rules! unary {
-    (read $($call:tt)*) => { $crate::transport::core::unary!(@ read, $($call)*); };
-    (wait $($call:tt)*) => { $crate::transport::core::unary!(@ wait, $($call)*); };
-    ($name:ident, $($call:tt)*) => { $crate::transport::core::unary!(@ call, $name, $($call)*); };
-    (@ $way:ident, $name:ident, $client:ident, $method:ident, $request:ty, $response:ty $(,)?) => {
-        impl $crate::transport::core::Core {
-            #[unibus_macros::compiled_once]
-            pub(crate) async fn $name(
-                &self,
-                target: &$crate::transport::nodes::Target,
-                message: $request,
-            ) -> Result<$response, $crate::Error> {
-                let attempt = |rpc: $crate::transport::core::Rpc| {
-                    let request = rpc.request(message.clone());
-                    let client = $client::new(rpc.channel);
-                    let mut client = client.max_decoding_message_size(unibus_proto::limits::DECODE_BYTES_MAX);
-                    let answer: $crate::transport::core::CallFuture<_> = Box::pin(async move { client.$method(request).await });
-                    answer
-                };
-                self.$way(target, attempt).await
-            }
-        }
-    };
-}
-pub(crate) use unary;

@@ -19,5 +19,6 @@ pub(crate) mod singletons;
 mod task_group;
 pub(crate) mod tokio_platform;
 pub(crate) mod trace;
+pub(crate) mod unary;
 pub(crate) mod vitals;
 pub(crate) mod warnings;

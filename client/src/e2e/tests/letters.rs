@@ -159,8 +159,8 @@ async fn records_open_for_their_device_and_under_their_name_only() {
     let bytes = std::fs::read(&hers).expect("the file");
     assert!(!bytes.windows(6).any(|window| window == b"secret"), "it is sealed");
     std::fs::copy(&hers, &his).expect("copied");
-    let records = Store::new(&bob, dir.path()).read(&platform, |records| Ok(records.get::<String>("a"))).await;
-    assert!(records.expect("it is a file of records").is_err(), "another device's");
+    let refused = Store::new(&bob, dir.path()).read(&platform, |records| records.get::<String>("a")).await.unwrap_err();
+    assert!(refused.code == ErrorCode::Corrupt && refused.message.contains("another device's"), "{refused}");
 }
 
 #[tokio::test]

@@ -9,15 +9,14 @@ use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::UPLOAD_IDLE_MAX;
-use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::upload_change::Action;
 use unibus_proto::v1::{self, Room, UploadChange};
 
-use crate::transport::core::unary;
 use crate::transport::platform::{SharedPlatform, random, timeout};
+use crate::transport::unary::unary;
 use crate::{Client, Error};
 
-unary!(change_upload, MessageServiceClient, publish, v1::PublishRequest, v1::PublishResponse);
+unary!(change_upload, "MessageService/Publish", v1::PublishRequest, v1::PublishResponse);
 
 /// Number of renewals within the time for which the nodes keep a silent upload.
 const RENEWALS_PER_IDLE_TIME: u32 = 4;

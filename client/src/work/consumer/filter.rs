@@ -8,15 +8,14 @@ use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 use unibus_proto::v1::change_filter_request::Kind;
-use unibus_proto::v1::work_service_client::WorkServiceClient;
 
-use crate::transport::core::unary;
 use crate::transport::nodes::Target;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
 
-unary!(wait change_filter, WorkServiceClient, change_filter, v1::ChangeFilterRequest, v1::ChangeFilterResponse);
-unary!(read list_filters, WorkServiceClient, list_filters, v1::ListFiltersRequest, v1::ListFiltersResponse);
-unary!(wait find_work, WorkServiceClient, find_work, v1::FindWorkRequest, v1::FindWorkResponse);
+unary!(wait change_filter, "WorkService/ChangeFilter", v1::ChangeFilterRequest, v1::ChangeFilterResponse);
+unary!(read list_filters, "WorkService/ListFilters", v1::ListFiltersRequest, v1::ListFiltersResponse);
+unary!(wait find_work, "WorkService/FindWork", v1::FindWorkRequest, v1::FindWorkResponse);
 
 /// The changes to make to a consumer that covers all rooms of a subject filter. The default changes nothing.
 #[derive(Clone, Debug, Default)]

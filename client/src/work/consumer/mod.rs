@@ -21,8 +21,6 @@ use unibus_proto::limits::ACK_WAIT_MS_MIN;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;
-use unibus_proto::v1::consumer_service_client::ConsumerServiceClient;
-use unibus_proto::v1::work_service_client::WorkServiceClient;
 use unibus_proto::v1::{Settlement, settlement::Outcome};
 
 pub use self::filter::ConsumerUpdate;
@@ -31,18 +29,19 @@ pub(crate) use self::open_fetch::OpenFetch;
 pub(crate) use self::settle::{HeldMessage, Report};
 use crate::message::received::Received;
 use crate::read::subscription::{Start, messages};
-use crate::transport::core::{Core, unary};
+use crate::transport::core::Core;
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
 use crate::transport::retries;
+use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, RoomKey};
 
-unary!(put_consumer, ConsumerServiceClient, put_consumer, v1::PutConsumerRequest, v1::PutConsumerResponse);
-unary!(read list_consumers, ConsumerServiceClient, list_consumers, v1::ListConsumersRequest, v1::ListConsumersResponse);
-unary!(read list_dead, ConsumerServiceClient, list_dead, v1::ListDeadRequest, v1::ListDeadResponse);
-unary!(remove_consumer, ConsumerServiceClient, remove_consumer, v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
-unary!(read explain_delivery, WorkServiceClient, explain_delivery, v1::ExplainDeliveryRequest, v1::ExplainDeliveryResponse);
-unary!(ack, ConsumerServiceClient, ack, v1::AckRequest, v1::AckResponse);
+unary!(put_consumer, "ConsumerService/PutConsumer", v1::PutConsumerRequest, v1::PutConsumerResponse);
+unary!(read list_consumers, "ConsumerService/ListConsumers", v1::ListConsumersRequest, v1::ListConsumersResponse);
+unary!(read list_dead, "ConsumerService/ListDead", v1::ListDeadRequest, v1::ListDeadResponse);
+unary!(remove_consumer, "ConsumerService/RemoveConsumer", v1::RemoveConsumerRequest, v1::RemoveConsumerResponse);
+unary!(read explain_delivery, "WorkService/ExplainDelivery", v1::ExplainDeliveryRequest, v1::ExplainDeliveryResponse);
+unary!(ack, "ConsumerService/Ack", v1::AckRequest, v1::AckResponse);
 
 /// A message that a consumer has delivered.
 #[derive(Clone, Debug, PartialEq)]
