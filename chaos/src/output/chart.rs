@@ -167,9 +167,7 @@ mod tests {
     fn a_page_names_faults_and_what_is_broken_and_lets_no_text_be_markup() {
         let outcome = Outcome::Acked { at: 2_000_000, sequence: 1 };
         let faults = vec![Hit { what: "kill n1 <leads s1>".into(), from: 1, to: 1_000_000 }];
-        let mut history = History::default();
-        history.publishes = vec![Publish { outcome, ..publish(1) }];
-        history.faults = faults;
+        let history = History { publishes: vec![Publish { outcome, ..publish(1) }], faults, ..History::default() };
         let about = About { title: "one".into(), broken: vec!["I1: \"a\" < b".into()], ..About::default() };
         let html = page("all", &[(about, history)]);
         assert!(html.contains("kill n1 &lt;leads s1&gt;") && html.contains("I1: &quot;a&quot; &lt; b"), "{html}");

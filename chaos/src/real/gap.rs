@@ -48,9 +48,7 @@ mod tests {
             let outcome = Outcome::Acked { at, sequence };
             unibus_sim_node::history::Publish { outcome, ..publish(sequence) }
         });
-        let mut history = History::default();
-        history.publishes = publishes.collect();
-        history
+        History { publishes: publishes.collect(), ..History::default() }
     }
 
     #[test]

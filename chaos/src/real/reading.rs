@@ -106,8 +106,7 @@ mod tests {
     use unibus_sim_node::invariants;
 
     fn history(read: [&[u64]; 2], begins: &BTreeMap<RoomId, Sequence>) -> History {
-        let mut history = History::default();
-        history.publishes = vec![publish(1)];
+        let mut history = History { publishes: vec![publish(1)], ..History::default() };
         for (node, sequences) in NODES.into_iter().zip(read) {
             let entries: Vec<_> = sequences.iter().copied().map(entry).collect();
             let read = (!entries.is_empty()).then_some((ROOM, entries)).into_iter().collect();

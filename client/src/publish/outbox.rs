@@ -190,13 +190,8 @@ impl Outbox {
 }
 
 /// The queues of a bus, by subject.
+#[derive(Default)]
 struct Queues(Mutex<BTreeMap<String, Queue>>);
-
-impl Default for Queues {
-    fn default() -> Self {
-        Self(Mutex::default())
-    }
-}
 
 struct Queue {
     commands: mpsc::UnboundedSender<Command>,

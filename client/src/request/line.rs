@@ -41,6 +41,7 @@ type OpeningChannel = BoxFuture<'static, Result<Arc<RequestChannel>, Error>>;
 /// The request channels of a bus and its clones: for each room, the publisher and subscription that requests share.
 /// Only a channel's own task and its running requests keep the channel alive, so it ends with the runtime at the
 /// latest.
+#[derive(Default)]
 pub(crate) struct RequestChannels {
     open: Mutex<BTreeMap<RoomId, Weak<RequestChannel>>>,
     /// The channels that are being opened. Each opens in a task of its own, so that it outlasts the requests that wait
@@ -240,12 +241,6 @@ impl Unibus {
     /// Returns the request channels of this bus and its clones.
     pub(crate) fn request_channels(&self) -> Arc<RequestChannels> {
         self.feature_state.get()
-    }
-}
-
-impl Default for RequestChannels {
-    fn default() -> Self {
-        Self { open: Mutex::default(), opening: Mutex::default() }
     }
 }
 

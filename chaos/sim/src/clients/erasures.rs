@@ -99,7 +99,7 @@ impl Eraser {
 
     async fn erase(&self, keeper: &Publisher, secret: &str) -> Result<Wipe, Error> {
         let sequence = keeper.send(secret.to_owned()).await?.sequence;
-        let wipe = self.client.erase_message(&kept_room(), sequence).await?;
+        let wipe = self.client.erase_message(kept_room(), sequence).await?;
         let at = self.run.recorder.now_nanos();
         self.run.recorder.history().erasures.erased.insert(secret.into(), at);
         Ok(wipe)
@@ -112,8 +112,8 @@ impl Eraser {
             last = publisher.send("x".repeat(BULK_BYTES)).await?.sequence;
             self.keep(keeper).await?;
         }
-        self.client.purge_room(&purged_room(), PurgeBefore::Sequence(last)).await?;
-        self.client.begin_wipe(&purged_room()).await
+        self.client.purge_room(purged_room(), PurgeBefore::Sequence(last)).await?;
+        self.client.begin_wipe(purged_room()).await
     }
 
     /// Publishes a message that expires behind one that stays, so that retention cannot drop it.
@@ -122,10 +122,10 @@ impl Eraser {
         let sequence = publisher.send(secret.to_owned()).await?.sequence;
         SimRuntime::sleep(POLL).await;
         let was_in_doubt = self.run.cluster.doubts_log_time();
-        let wipe = self.client.begin_wipe(&kept_room()).await?;
+        let wipe = self.client.begin_wipe(kept_room()).await?;
         if was_in_doubt || self.run.cluster.doubts_log_time() {
             // While log time is ahead, a restarted leader continues from the last entry, so the message may still live.
-            return self.client.erase_message(&kept_room(), sequence).await;
+            return self.client.erase_message(kept_room(), sequence).await;
         }
         Ok(wipe)
     }
@@ -135,11 +135,11 @@ impl Eraser {
         let (id, client) = &self.pinned[node];
         let asked = self.run.recorder.now_nanos();
         // The answer is linearizable, so the node has applied every earlier erase.
-        let end = client.room(&kept_room()).await?.head + 1;
+        let end = client.room(kept_room()).await?.head + 1;
         let mut messages = BTreeMap::new();
         let mut next = 0;
         while next < end {
-            for delivery in client.fetch(&kept_room(), next, 100).await?.deliveries {
+            for delivery in client.fetch(kept_room(), next, 100).await?.deliveries {
                 next = delivery.sequence + 1;
                 if let Some(Entry::Message(message)) = delivery.entry {
                     messages.insert(delivery.sequence, String::from_utf8_lossy(&message.body).into_owned());

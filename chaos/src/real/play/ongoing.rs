@@ -181,8 +181,7 @@ mod tests {
     fn only_what_was_sent_without_a_majority_counts_against_it() {
         let acked = |began, at| Publish { began, outcome: Outcome::Acked { at, sequence: 1 }, ..publish(1) };
         let publishes = vec![acked(5, 12), acked(15, 25), acked(11, 19)];
-        let mut history = History::default();
-        history.publishes = publishes;
+        let history = History { publishes, ..History::default() };
         assert_eq!(sent_and_acked(&history, 10..20), 1, "the others were sent before or acknowledged after");
     }
 }
