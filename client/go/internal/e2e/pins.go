@@ -105,14 +105,15 @@ func checkKeysImported(store *pinfile.Store, keys string) error {
 	if err != nil || isImported {
 		return failure(store, err)
 	}
-	refusal := fault.New(fault.Invalid, "key store %s: its pins have the format of unibus 0.4.0 or earlier", keys)
-	return fault.Advise(refusal, "to convert them, run `unibusctl trust export` of this release once, with this "+
-		"program's credentials and key store")
+	refusal := fault.New(fault.Invalid, "key store %s: its pins have the format of unibus 0.4.0 or earlier, or their "+
+		"folder is missing", keys)
+	return fault.Advise(refusal, "run `unibusctl trust export` of this release once, as this program's user, with its "+
+		"credentials, and while its key store is writable")
 }
 
 // failure adds the store and a remedy to an error, and returns nil for nil.
 func failure(store *pinfile.Store, err error) error {
-	remedy := "repair the directory, or name another one in UNIBUS_KEY_STORE"
+	remedy := "restore the directory from a copy, or give up its pins by naming another one in UNIBUS_KEY_STORE"
 	switch {
 	case err == nil:
 		return nil

@@ -120,12 +120,17 @@ func (old *oldRoom) addTo(r *pinfile.Records, hexID string) {
 	id, _ := hex.DecodeString(hexID)
 	pin := getRoom(r, string(id))
 	isSameRoom := pin.Creation == hash{} || pin.Creation == old.Creation
-	if isSameRoom && old.Anchors.isLaterThan(pin.Anchors) {
+	ended := pin.endedWith(old.Ended)
+	// The side that knows more removals has seen the longer roster. The other side may have pinned a roster that was
+	// rolled back, and at a later time.
+	knowsMore := len(ended) > len(pin.Ended) && len(old.Anchors) > 0
+	knowsLess := len(ended) > len(old.Ended)
+	if isSameRoom && (knowsMore && !knowsLess || old.Anchors.isLaterThan(pin.Anchors)) {
 		pin.Creation = old.Creation
 		pin.Anchors = old.Anchors
 		pin.Lineage = old.Lineage
 	}
-	pin.Ended = pin.endedWith(old.Ended)
+	pin.Ended = ended
 	putRoom(r, string(id), pin)
 }
 

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"encoding/hex"
 	"errors"
 	"os"
 	"path/filepath"
@@ -82,4 +83,17 @@ func TestTheImportAddsToTheKeyStoreAndHappensOnce(t *testing.T) {
 	if files := must(filepath.Glob(filepath.Join(p.oldDirs[0], "*-*"))); len(files) != len(imports) {
 		t.Errorf("an earlier program would find only %v", files)
 	}
+}
+
+func TestARosterThatUnibusctlPinnedAfterARollbackDoesNotReplaceTheLongerOne(t *testing.T) {
+	creation, removal := hash{1}, hash{2}
+	old := oldRoom{Creation: creation, Anchors: trail{{Hash: removal, LearntMs: 10}}, Ended: map[hash]bool{{3}: true}}
+
+	pinfile.New("", make([]byte, 32)).Change(func(r *pinfile.Records) {
+		putRoom(r, roomID, roomPin{Creation: creation, Anchors: trail{{Hash: creation, LearntMs: 20}}})
+		old.addTo(r, hex.EncodeToString([]byte(roomID)))
+		if found := getRoom(r, roomID).Anchors.pin().Hash; found != removal {
+			t.Errorf("found the anchor %x, expected that of the removal", found)
+		}
+	})
 }
