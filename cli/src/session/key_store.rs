@@ -58,8 +58,8 @@ fn to_failure(error: &Error, path: &Path, why: Option<io::ErrorKind>) -> Failure
             "the key store is intact; use the newest version of unibusctl that has run on this device".into()
         }
         None if path.extension().is_some_and(|extension| extension == "pins") => format!(
-            "restore the folder {} from a copy, or move it elsewhere; without it, this device trusts rooms and users as \
-             the nodes show them next, and keys must be compared again",
+            "restore the folder {} from a copy, or replace it with an empty one; this device then trusts rooms and \
+             users as the nodes show them next, and keys must be compared again",
             path.display()
         ),
         None => format!(

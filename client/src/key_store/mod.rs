@@ -202,6 +202,7 @@ impl Store {
         if let Some(known) = self.unwritable.get() {
             return Ok(known.clone());
         }
+        upgrade::check_folder_is_present(self)?;
         let found = match classify_write(&self.pins_dir, pin_pages::create_lock(&self.pins_dir).map(drop))? {
             None => classify_write(&self.keys_path, keys_file::create(&self.keys_path))?,
             why => why,

@@ -123,6 +123,7 @@ async fn a_program_of_an_earlier_release_keeps_its_pins_and_asks_for_a_newer_ver
     let mut left = records_in_keys_file(&device.program()).await;
     old.remove("ended-keys");
     left.remove("ended-keys");
+    left.remove("has-pins-folder");
     assert_eq!(left, old);
 }
 
@@ -138,6 +139,23 @@ async fn a_pin_that_was_dropped_after_the_import_stays_dropped() {
     device.program().change(&test_platform(), remove).await.unwrap();
 
     assert_eq!(get(&device.program(), &name).await.unwrap(), None);
+}
+
+#[tokio::test]
+async fn keys_without_their_folder_of_pins_are_refused_until_a_person_gives_the_pins_up() {
+    for device in [Device::new(), Device::of_release("0.4.0")] {
+        let folder = device.program().pins_dir;
+        put(&device.program(), one("user/zoe")).await.unwrap();
+
+        fs::remove_dir_all(&folder).unwrap();
+
+        for _first_and_later in 0..2 {
+            assert_eq!(get(&device.program(), "user/zoe").await.unwrap_err().code, ErrorCode::Corrupt);
+            assert_eq!(put(&device.program(), one("account")).await.unwrap_err().code, ErrorCode::Corrupt);
+        }
+        fs::create_dir(&folder).unwrap();
+        assert_eq!(get(&device.program(), "user/zoe").await.unwrap(), None);
+    }
 }
 
 #[tokio::test]

@@ -11,17 +11,36 @@ use serde_json::Value;
 use unibus_proto::ended::EndedKeys;
 use unibus_trust::pins::{PinTrail, Pins};
 
-use super::{Records, subject_record_name};
-use crate::Error;
+use super::error::store_error;
+use super::keys_file::KeysFile;
+use super::{Records, Store, subject_record_name};
+use crate::{Error, ErrorCode};
 
 /// The pin that says that the file of keys was imported. A Go program cannot read that file, and refuses the store
 /// until this record exists.
 const IMPORTED_RECORD: &str = "imported/keys";
+/// The record in the file of keys that says that the store has a folder of pins.
+const HAS_FOLDER_RECORD: &str = "has-pins-folder";
 const ENDS_RECORD: &str = "ended-keys";
 const NOTICE: &str = "\"the pins have moved to a folder of their own\"";
 
 /// The kinds of records that keep their names and their content.
 const UNCHANGED_KINDS: [&str; 6] = ["compared/", "user/", "unproven/", "replaced/", "invited/", "accepted/"];
+
+/// Fails if the file of keys has lost its folder of pins, as in an incomplete copy. The device would otherwise go on
+/// with outdated pins, or with none.
+pub(super) fn check_folder_is_present(store: &Store) -> Result<(), Error> {
+    if store.pins_dir.exists() {
+        return Ok(());
+    }
+    // A file that cannot be read is reported by the transaction that follows.
+    let record = KeysFile::open_to_read(&store.keys_path).and_then(|keys| keys.get(HAS_FOLDER_RECORD));
+    if !matches!(record, Ok(Some(_))) {
+        return Ok(());
+    }
+    let why = "the folder of pins is missing; restore it from a copy, or create it empty to give up those pins";
+    Err(store_error(ErrorCode::Corrupt, &store.pins_dir, why))
+}
 
 /// Returns whether the file of keys may hold pins that the folder lacks.
 pub(super) fn is_due(records: &Records<'_>) -> Result<bool, Error> {
@@ -68,7 +87,8 @@ pub(super) fn run(records: &mut Records<'_>) -> Result<(), Error> {
     records.put(IMPORTED_RECORD, &true);
     records.commit()?;
     if let Some(files) = records.files.as_ref().filter(|files| files.is_writing()) {
-        files.keys()?.write(&[(ENDS_RECORD.into(), Some(records.seal(ENDS_RECORD, NOTICE.as_bytes())))])?;
+        let notice_in = |name: &str| (name.into(), Some(records.seal(name, NOTICE.as_bytes())));
+        files.keys()?.write(&[notice_in(ENDS_RECORD), notice_in(HAS_FOLDER_RECORD)])?;
     }
     records.store.is_upgraded.store(true, Ordering::Relaxed);
     Ok(())

@@ -2,13 +2,14 @@
 
 use serde_json::{Value, json};
 use unibus_client::Client;
+use unibus_client::e2e::Sealer;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomUsage};
 
 use super::delete::report_deletion;
 use super::member;
 use super::own_role::{self, AdminWarning};
-use crate::base::exit::Result;
+use crate::base::exit::{Failure, Result};
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
 use crate::base::time::rfc3339;
 use crate::operations::Context;
@@ -92,7 +93,8 @@ async fn accept_restore(cx: &Context, subject: &Subject, out: Output) -> Result<
             let members: Vec<_> = roster.members.iter().map(ToString::to_string).collect();
             let readers = format!("{} can read what this device publishes to {subject}", members.join(", "));
             cx.confirm_loss(&format!("with the restored roster, {readers}"), subject.as_str())?;
-            sealer.accept_restored(&roster).await.during(step)?;
+            sealer.accept_restored(&roster).await.during(&step)?;
+            check_saved(&sealer, &step).await?;
             Some(format!("accepted: {readers}"))
         }
         None => None,
@@ -125,7 +127,8 @@ async fn accept_recreated_room(cx: &Context, subject: &Subject, out: Output) -> 
         words += &format!("\n  {} {} with key {}", role_name(member.role()), member.user, hex(&member.key_fingerprint));
     }
     cx.confirm_loss(&words, subject.as_str())?;
-    sealer.accept_replacement(room).await.during(step)?;
+    sealer.accept_replacement(room).await.during(&step)?;
+    check_saved(&sealer, &step).await?;
     out.json_or_text("room_accepted", || value, || format!("accepted: {words}"))
 }
 
@@ -134,12 +137,25 @@ async fn accept_plaintext(cx: &Context, subject: &Subject, out: Output) -> Resul
     let readers = format!("the nodes and the new room's readers can read what this device sends to {subject}");
     cx.confirm_loss(&format!("in plaintext, {readers}"), subject.as_str())?;
 
-    let changed = sealer.accept_plaintext(subject).await.during(format!("accept the plaintext room {subject}"))?;
+    let step = format!("accept the plaintext room {subject}");
+    let changed = sealer.accept_plaintext(subject).await.during(&step)?;
+    if changed {
+        check_saved(&sealer, &step).await?;
+    }
     let words = || match changed {
         true => format!("accepted: {readers}"),
         false => format!("nothing to accept: this key store refuses no plaintext room {subject}"),
     };
     out.json_or_text("plaintext_accepted", || json!({ "subject": subject.as_str(), "changed": changed }), words)
+}
+
+/// Fails if what the user has accepted is kept only in memory, and so ends with this command.
+async fn check_saved(sealer: &Sealer, step: &str) -> Result<()> {
+    if sealer.is_lasting().await.during(step)? {
+        return Ok(());
+    }
+    let failure = Failure::local(format!("{step}: the key store cannot be written, so nothing has changed"));
+    Err(failure.remedy("make the key store writable, and run the same command again"))
 }
 
 async fn list_rooms(cx: &Context, filter: Option<&SubjectFilter>, limit: u32, all: bool, out: Output) -> Result<()> {
