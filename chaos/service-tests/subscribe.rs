@@ -247,3 +247,25 @@ fn whoever_goes_on_where_they_stopped_needs_no_leader_for_it() {
         assert_eq!(refused.code, ErrorCode::Overloaded);
     });
 }
+
+#[test]
+fn a_node_that_is_behind_does_not_take_a_resumed_room_for_a_lost_one() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let behind = alice.at(cluster.service(3)).await;
+        assert_ne!(cluster.service(3).shards().meta().leader(), Some(NodeId(3)), "it would not be held");
+        cluster.firewall.hold(NodeId(3), GroupId::META);
+        let room = alice.create("ops.new").await;
+
+        let resumed = SubscribeRequest {
+            filter: "ops.>".into(),
+            start: Some(StartFrom { from: Some(earliest()) }),
+            resume: vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 1, time_ms: 0 }],
+            accepts_interruptions: true,
+            ..SubscribeRequest::default()
+        };
+        let refused = behind.subscribe_with(resumed).await.err().expect("a lost room may skip deleted entries");
+        assert_eq!(refused.code, ErrorCode::Overloaded);
+    });
+}

@@ -225,7 +225,7 @@ impl<E: Env> Subscription<E> {
                 // Replicas from before the subscription began could show a membership that had ended by then.
                 let is_behind_origin =
                     self.log_times_ms().iter().zip(&self.origin.log_times_ms).any(|(own, at)| own < at);
-                if self.needs_read_barrier() || is_behind_origin {
+                if self.needs_read_barrier() || is_behind_origin || self.seems_to_have_lost_a_room(resume) {
                     shards.barriers(shards.ids()).await?;
                 }
                 self.remember_log_times(resume);
@@ -261,6 +261,15 @@ impl<E: Env> Subscription<E> {
     /// committed entry.
     fn needs_read_barrier(&self) -> bool {
         self.until_end || !matches!(self.start, From::Earliest(_))
+    }
+
+    /// Returns true if the local replicas deny the user a room that is resumed. They may only be behind, and a room that
+    /// counts as lost later skips deleted entries without an error.
+    fn seems_to_have_lost_a_room(&self, resume: &Resumption) -> bool {
+        resume.positions.keys().map(|room| RoomLookup::Id(*room)).any(|room| {
+            self.service.local_permit(&self.user, &room, Action::Read).is_none()
+                && self.service.removed_room_permit(&self.user, &room).is_none()
+        })
     }
 
     fn log_times_ms(&self) -> Vec<u64> {
