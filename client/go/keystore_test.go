@@ -92,10 +92,14 @@ func TestAKeyStoreWhosePinsWereNotImportedIsRefusedUntilTheyAre(t *testing.T) {
 	s := newScene(t)
 	dir := s.withKeyStore()
 	s.alice.ctl("pub", s.room.Subject(), "pinned")
-	// An earlier release leaves a file of keys without a folder of pins.
-	done(os.RemoveAll(ok(filepath.Glob(filepath.Join(dir, "*", "*.pins")))[0]))
+	// An earlier release leaves a file of keys without a folder of pins, and so does an incomplete copy.
+	folder := ok(filepath.Glob(filepath.Join(dir, "*", "*.pins")))[0]
+	done(os.RemoveAll(folder))
 
 	alice := s.diskless()
+	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl trust export")
+	// unibusctl knows that these keys had a folder, and takes only an empty one in its place.
+	done(os.Mkdir(folder, 0o700))
 	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl trust export")
 	s.alice.ctl("trust", "export")
 	ok(s.attempt(alice))
