@@ -215,7 +215,8 @@ async fn a_store_that_has_lost_its_header_is_not_replaced() {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_of_another_program_keeps_readers_of_pins_out() {
     let device = Device::new();
-    let (store, other) = (device.program(), device.program());
+    let store = device.program();
+    let other = device.program();
     put(&store, one("user/bob")).await.unwrap();
 
     let locked = other.try_lock(true).unwrap();

@@ -46,7 +46,7 @@ pub struct RoomCreation {
     pub(crate) room: RoomId,
     /// SHA-256 of the creation event.
     pub hash: [u8; 32],
-    /// What certificates and the ends of keys say about the creation.
+    /// The creator's right to create this room, according to certificates and ended keys.
     pub(crate) standing: CreatorStanding,
     /// The device that signed the creation.
     pub(crate) device: KeyId,

@@ -10,7 +10,7 @@ use unibus_proto::v1::RestoreNotice;
 use crate::pins::PinTrail;
 use crate::readers::{DevicesError, VerifiedDevices};
 
-/// What this device has pinned about a user: the user's key, and the newest device list that it has seen.
+/// This device's pins for one user: the user's key and newest known device list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquaintance {
     /// SHA-256 of the user's Ed25519 key.
@@ -96,7 +96,7 @@ impl Acquaintance {
     }
 
     /// Like [`check_and_update`](Self::check_and_update), after a person has compared one of the user's device ids.
-    /// That comparison overrides a different key that the nodes showed before.
+    /// The verified key replaces any other key that the nodes showed before.
     #[doc(hidden)]
     pub fn update_as_verified(
         before: Option<Self>,

@@ -9,7 +9,7 @@ use crate::certificate::{Certified, decode_certificate};
 use crate::mutants;
 use crate::roster::Creation;
 
-/// What certificates and the ends of keys say about a room's creation.
+/// A creator's right to create a room, according to certificates and ended keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreatorStanding {
     /// True if the room or its creator's key has any certificate, even one without the right to create this subject.

@@ -148,7 +148,8 @@ impl VerifiedDevices {
         if list.user != user.as_str() {
             return Err(DevicesError::new(&user, "the list belongs to another user"));
         }
-        let (fingerprint, hash) = (sha256(&answer.user_key), signed.payload_hash());
+        let fingerprint = sha256(&answer.user_key);
+        let hash = signed.payload_hash();
         let shown: Vec<[u8; 32]> = answer.bundles.iter().map(Signed::payload_hash).collect();
         let has_all_bundles = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
         let ended = list.ended.iter().filter_map(|ended| ended.device_id[..].try_into().ok()).collect();
@@ -171,7 +172,7 @@ impl VerifiedDevices {
 pub struct ReportedMember {
     /// The devices of the reported user key.
     pub devices: VerifiedDevices,
-    /// How the reported user key relates to the one in the roster.
+    /// The result of comparing the reported user key with the roster's key.
     pub key: MemberKey,
 }
 

@@ -14,8 +14,8 @@ import (
 	v1 "unibus/v1"
 )
 
-// withGoPins moves alice to a key store with the pins that release 0.4.0 has written for another room of the same id. She
-// had met bob there, seen his removal, read the key "limit", and learnt the end of a key.
+// withGoPins moves alice to a key store with the pins that release 0.4.0 has written for another room of the same id.
+// The pins cover bob's key, bob's removal, the value "limit", and one ended key.
 func (w *world) withGoPins() (start func() *pins) {
 	dir := w.TempDir()
 	start = func() *pins {

@@ -190,7 +190,7 @@ impl RecoveryKey {
     }
 }
 
-/// What a key backup holds of a keyring.
+/// A keyring's entry in the key backup.
 pub(crate) struct KeyringEntry {
     pub id: [u8; 32],
     pub room_id: Bytes,

@@ -22,8 +22,8 @@ use crate::Client;
 use crate::e2e::backup::room_keys::RoomKeyBackup;
 use crate::trust::verifier::Verifier;
 
-/// What one reader or publisher remembers about letters. The ratchets are in the key store, which all programs of the
-/// device share.
+/// The in-memory state of letters for one reader or publisher. The ratchets are in the key store, which all programs of
+/// the device share.
 pub(crate) struct Letters {
     client: Client,
     verifier: Verifier,

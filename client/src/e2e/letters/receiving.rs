@@ -116,7 +116,8 @@ impl Letters {
         message: &Received,
         sealed: &SealedBody,
     ) -> Result<Option<Refusal>, Error> {
-        let (id, now) = (&sealed.session_id[..], self.client.core.platform.now());
+        let id = &sealed.session_id[..];
+        let now = self.client.core.platform.now();
         let is_read = self.letters_read_ms > message.time_ms.saturating_add(CLOCK_SKEW_MAX_MS);
         // For a session that began before this device's user was a member, the key of a later message may be due.
         let is_due = self.should_have_key(rooms, message);
