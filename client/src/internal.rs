@@ -53,6 +53,12 @@ pub fn on_warning(client: &Client, listener: impl Fn(Warning) + Send + 'static) 
     client.core.shared::<Warnings>().listen(listener);
 }
 
+/// Lets `client` sign in to a cluster whose upgrade from the last release is not finished. The caller must only watch
+/// and operate the nodes, because those of the last release would ignore the newer fields of other calls.
+pub fn accept_unfinished_upgrade(client: &Client) {
+    client.core.tokens.is_for_operator.store(true, Ordering::Relaxed);
+}
+
 /// Stops the warnings of `client` about skipped and repeated messages, because the caller reports their verdicts.
 pub fn mute_verdict_warnings(client: &Client) {
     client.core.shared::<VerdictWarnings>().is_muted.store(true, Ordering::Relaxed);

@@ -14,4 +14,4 @@ pub const BASE_LEVEL: u32 = 14;
 pub const CLIENT_LEVEL: u32 = 14;
 
 /// The newest feature level that this version knows. The SDKs need a cluster at this level.
-pub const FEATURE_LEVEL: u32 = 14;
+pub const FEATURE_LEVEL: u32 = 15;

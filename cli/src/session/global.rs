@@ -67,4 +67,8 @@ pub struct Global {
     /// The backup that answers in place of the cluster, if the command has the option `--backup`.
     #[arg(skip)]
     pub saved_cluster: Option<SavedCluster>,
+
+    /// True if the command only watches or operates the nodes, and so works during their upgrade.
+    #[arg(skip)]
+    pub operates_nodes: bool,
 }

@@ -98,6 +98,9 @@ impl Session {
             Some(saved) => credentials.backup_client(saved.clone()),
             None => credentials.client(|config| config.pinned(pin).patience(global.timeout)),
         };
+        if global.operates_nodes {
+            internal::accept_unfinished_upgrade(&client);
+        }
         let uses_all_nodes = global.node.is_empty() && global.saved_cluster.is_none();
         if let Some(nodes) = credentials.profile_nodes().filter(|_| uses_all_nodes) {
             global.followed.begin(&client, nodes);

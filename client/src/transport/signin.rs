@@ -2,6 +2,7 @@
 //! time; tokens are renewed before they expire, and when a node refuses one. While a node is silent the next one is
 //! asked as well, and the first answer counts.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -9,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tonic::metadata::{Ascii, MetadataValue};
-use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
+use unibus_proto::feature::{BASE_LEVEL, CLIENT_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::ClusterId;
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::Document;
@@ -74,6 +75,8 @@ struct SignInResult {
 #[derive(Default)]
 pub(crate) struct TokenCache {
     current: tokio::sync::Mutex<(u64, Option<CurrentToken>)>,
+    /// True if the client only watches and operates the nodes, which must also work in the middle of their upgrade.
+    pub is_for_operator: AtomicBool,
 }
 
 impl Core {
@@ -170,7 +173,8 @@ impl Core {
             answer = auth.sign_in(request).await.map_err(Error::from);
         }
         let SignInResponse { token, topology, feature_level, .. } = answer?.into_inner();
-        check_feature_level(feature_level)?;
+        let is_for_operator = self.tokens.is_for_operator.load(Ordering::Relaxed);
+        check_feature_level(feature_level, if is_for_operator { BASE_LEVEL } else { FEATURE_LEVEL })?;
         let topology = GetTopologyResponse::decode(topology).ok().filter(|topology| !topology.nodes.is_empty());
         let token = token.unwrap_or_default();
         let lifetime = token_lifetime(&token)?;
@@ -212,14 +216,14 @@ impl Core {
     }
 }
 
-/// Fails unless the cluster has all features of this release. An older node would ignore the fields that it does not
-/// know, so no other code of the SDK may be reached with one.
-fn check_feature_level(found: u32) -> Result<(), Error> {
-    if found >= FEATURE_LEVEL {
+/// Fails unless the cluster has all features of the level `expected`. An older node would ignore the fields that it
+/// does not know, so no other code of the SDK may be reached with one.
+fn check_feature_level(found: u32, expected: u32) -> Result<(), Error> {
+    if found >= expected {
         return Ok(());
     }
     let message = format!(
-        "sign-in: found feature level {found} in the cluster, expected {FEATURE_LEVEL}, which version {VERSION} of this \
+        "sign-in: found feature level {found} in the cluster, expected {expected}, which version {VERSION} of this \
          client needs; upgrade all nodes to that version first, and end any hold of their feature level"
     );
     Err(Error::new(ErrorCode::VersionSkew, message))

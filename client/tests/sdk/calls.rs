@@ -174,6 +174,17 @@ async fn a_cluster_of_an_older_release_is_refused_at_sign_in() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_operator_signs_in_while_the_nodes_are_upgraded() {
+    let cluster = Cluster::new();
+    cluster.lock().is_of_older_release = true;
+    let client = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), alice());
+
+    unibus_client::internal::accept_unfinished_upgrade(&client);
+
+    assert_eq!(client.who_am_i().await.unwrap().node_id, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn one_configured_address_is_enough_to_outlive_its_node() {
     let cluster = Cluster::new();
     let client = Client::unconnected(FakePlatform::new(cluster.clone()), ClientConfig::new(["n1:1"]), alice());

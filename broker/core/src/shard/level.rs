@@ -1,4 +1,4 @@
-//! The one check of the feature level: a node proposes nothing to a group that is below [`BASE_LEVEL`].
+//! A node proposes nothing to a group that is below [`BASE_LEVEL`], or below the level that clients are told.
 //!
 //! A new cluster is below it for its first second, and so is one whose nodes have just opened older data. All other code
 //! of the node can therefore rely on the features of that level.
@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::BASE_LEVEL;
+use unibus_proto::feature::{BASE_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::proposal::Command;
@@ -39,9 +39,10 @@ impl<E: Env> Shards<E> {
         self.level_of(GroupId::META)
     }
 
-    /// Returns the feature level that clients can rely on. Below the base level, their writes wait for it.
+    /// Returns the feature level that clients can rely on. Below the base level, their writes wait for the
+    /// raise, which goes straight to this version's level.
     pub fn served_level(&self) -> u32 {
-        self.feature_level().max(BASE_LEVEL)
+        Some(self.feature_level()).filter(|level| *level >= BASE_LEVEL).unwrap_or(FEATURE_LEVEL)
     }
 
     /// Returns the feature level that this node's replica of a group has applied; 0 if it has none.
@@ -56,10 +57,15 @@ impl<E: Env> Shards<E> {
     /// Returns whether this node may propose to a group.
     pub(crate) fn is_at_base_level(&self, group: GroupId) -> bool {
         let Ok(slot) = self.slot(group) else { return false };
-        if !slot.is_at_base_level.load(Relaxed) && self.feature_level().min(self.level_of(group)) >= BASE_LEVEL {
-            slot.is_at_base_level.store(true, Relaxed);
+        if slot.is_at_newest_level.load(Relaxed) {
+            return true;
         }
-        slot.is_at_base_level.load(Relaxed)
+
+        // Meta is raised first. A shard that has not followed yet would ignore what new clients send.
+        let cluster_level = self.feature_level();
+        let is_served = cluster_level >= BASE_LEVEL && self.level_of(group) >= cluster_level;
+        slot.is_at_newest_level.fetch_or(is_served && cluster_level >= FEATURE_LEVEL, Relaxed);
+        is_served
     }
 
     /// Waits until this node may propose to a group. Fails with `NO_LEADER` if that takes longer than a proposal may.
@@ -85,8 +91,8 @@ impl<E: Env> Shards<E> {
         let is_silent = |id| id != self.node() && !self.peers().is_reachable(id);
         let silent = nodes.iter().filter(|node| is_silent(NodeId(node.node_id)));
         let names: Vec<&str> = silent.map(|node| node.name.as_str()).collect();
-        if names.is_empty() {
-            return format!("the cluster is raising its feature level to {BASE_LEVEL}, which takes a few seconds");
+        if names.is_empty() || self.feature_level() >= BASE_LEVEL {
+            return "the cluster is raising its feature level, which takes a few seconds".into();
         }
         format!(
             "found feature level {}, expected {BASE_LEVEL}, which the cluster reaches once all nodes run this version; \

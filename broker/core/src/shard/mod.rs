@@ -89,8 +89,8 @@ struct GroupSlot<E: Env> {
     hand_over_lock: tokio::sync::Mutex<()>,
     /// True while a task waits for the next deadline of the group's keys, locks or schedules.
     has_state_timer: AtomicBool,
-    /// True once this replica and that of meta have reached the base feature level, which is never lowered.
-    is_at_base_level: AtomicBool,
+    /// True once this replica and that of meta have reached this version's feature level, which is never lowered.
+    is_at_newest_level: AtomicBool,
 }
 
 impl<E: Env> Shards<E> {
@@ -114,7 +114,7 @@ impl<E: Env> Shards<E> {
                 uptime: Uptime::default(),
                 hand_over_lock,
                 has_state_timer: false.into(),
-                is_at_base_level: false.into(),
+                is_at_newest_level: false.into(),
             }
         });
         let slots = slots.collect();

@@ -12,7 +12,8 @@ use unibus_client::in_trace;
 
 use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
-use crate::terminal::args::{self, Cli, Command, CompletionsArgs, ManArgs};
+use crate::session::Global;
+use crate::terminal::args::{self, BackupCommand, Cli, Command, CompletionsArgs, ManArgs};
 use cluster::{audit, backup, cert, check, config, group, node, org, policy, status, top, verify};
 use messages::{agent, blob, chat, consume, consumer, explain, publish, reply, request, subscribe};
 use people::{device, grant, identity, join, key, service, trust, user};
@@ -23,7 +24,8 @@ use tools::{bench, profile, support_bundle};
 /// Runs the command that the command line names, and returns the exit code.
 pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
     let with_backup = backup::offline::open(&cli.command, &cli.global, out)?;
-    let global = with_backup.as_ref().unwrap_or(&cli.global);
+    let global = with_backup.unwrap_or_else(|| cli.global.clone());
+    let global = &Global { operates_nodes: operates_nodes(&cli.command), ..global };
     match &cli.command {
         Command::Publish(args) if args.once.delay.is_some() || args.once.at.is_some() => {
             Box::pin(schedule::publish_later(args, global, out)).await?;
@@ -76,6 +78,24 @@ pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Man(args) => write_man_pages(args)?,
     }
     Ok(Exit::Done.number())
+}
+
+/// Returns whether an operator needs a command while the nodes are upgraded, or their feature level is held. The
+/// package replaces `unibusctl` before it restarts its node.
+fn operates_nodes(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Node(_)
+            | Command::Group(_)
+            | Command::Status(_)
+            | Command::Top(_)
+            | Command::Verify(_)
+            | Command::Cert(_)
+            | Command::Config(_)
+            | Command::Audit(_)
+            | Command::SupportBundle(_)
+            | Command::Backup(BackupCommand::Create(_))
+    )
 }
 
 fn print_completion_script(args: &CompletionsArgs, out: Output) -> Result<()> {

@@ -3,7 +3,7 @@ package feature
 
 const (
 	// Feature is the level of this release, which the SDK requires of a cluster.
-	Feature = 14
+	Feature = 15
 	// Client is the level that a reader needs for the messages that this SDK writes.
 	Client = 14
 )

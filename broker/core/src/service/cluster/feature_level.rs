@@ -30,7 +30,7 @@ impl<E: Env> Service<E> {
     /// Returns the feature level that this node reports to the others.
     pub(super) fn accepted_feature_level(&self) -> u32 {
         match self.inner.holds_feature_level {
-            true => self.shards().served_level().min(FEATURE_LEVEL),
+            true => self.shards().feature_level().clamp(BASE_LEVEL, FEATURE_LEVEL),
             false => FEATURE_LEVEL,
         }
     }
@@ -103,7 +103,7 @@ pub(in crate::service) fn describe_hold(nodes: &[NodeStatus]) -> Option<String> 
 /// Returns the newest feature level that all `nodes` of a cluster at `level` support. An unreachable node may have any
 /// version, unless the cluster is new: it must come to serve even if a node fails in its first second.
 fn level_supported_by_all(level: u32, nodes: &[NodeStatus]) -> u32 {
-    let assumed = if level == FIRST_LEVEL { BASE_LEVEL } else { 0 };
+    let assumed = if level == FIRST_LEVEL { FEATURE_LEVEL } else { 0 };
     let supported = |node: &NodeStatus| if node.reachable { node.feature_level } else { assumed };
     nodes.iter().map(supported).min().unwrap_or(0).min(FEATURE_LEVEL)
 }
@@ -118,7 +118,7 @@ mod tests {
         let (new, old, gone) = (node(true, FEATURE_LEVEL), node(true, 13), node(false, FEATURE_LEVEL));
         assert_eq!(level_supported_by_all(13, &[new.clone(), new.clone()]), FEATURE_LEVEL);
         assert_eq!(level_supported_by_all(13, &[new.clone(), old]), 13);
-        assert_eq!(level_supported_by_all(FIRST_LEVEL, &[new.clone(), gone.clone()]), BASE_LEVEL, "a new cluster");
+        assert_eq!(level_supported_by_all(FIRST_LEVEL, &[new.clone(), gone.clone()]), FEATURE_LEVEL, "a new cluster");
         assert_eq!(level_supported_by_all(13, &[new.clone(), gone]), 0, "it may come back as another version");
         assert_eq!(level_supported_by_all(13, &[new, node(true, FEATURE_LEVEL + 1)]), FEATURE_LEVEL, "a newer one");
         assert_eq!(level_supported_by_all(13, &[]), 0);
