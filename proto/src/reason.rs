@@ -60,7 +60,7 @@ reasons! {
     InvitationPending = INVITATION_PENDING, "has not accepted the invitation";
     /// The room has consumers, whose workers would mistake a request for a job.
     RoomHasConsumers = ROOM_HAS_CONSUMERS, "would receive the request and the reply";
-    /// The room has reached its quota. The code is `DISK_FULL`, although the disks have space.
+    /// The room has reached its quota, or a work queue its limit. The code is `DISK_FULL`, although the disks have space.
     RoomFull = ROOM_FULL, "no space left in its quota";
     /// The user has created as many rooms as the quota allows.
     TooManyRooms = TOO_MANY_ROOMS, "the quota for each user is";

@@ -1,6 +1,7 @@
-//! Quotas, and the list of all rooms with their sizes.
+//! Quotas, the list of all rooms with their sizes, and the messages that a change would delete.
 
 use unibus_macros::compiled_once;
+use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1;
 
@@ -10,6 +11,7 @@ use crate::{Client, Error};
 
 unary!(read quotas_get, "SpaceService/GetQuotas", v1::GetQuotasRequest, v1::GetQuotasResponse);
 unary!(read usage_page, "SpaceService/ListRoomUsage", v1::ListRoomUsageRequest, v1::ListRoomUsageResponse);
+unary!(read deletion_preview, "SpaceService/PreviewDeletion", v1::PreviewDeletionRequest, v1::PreviewDeletionResponse);
 unary!(quota_set, "SpaceService/SetQuota", v1::SetQuotaRequest, v1::SetQuotaResponse);
 
 #[compiled_once]
@@ -27,6 +29,18 @@ impl Client {
     pub async fn set_quota(&self, change: v1::QuotaChange) -> Result<(), Error> {
         let request = v1::SetQuotaRequest { request_id: self.request_id(), change: Some(change) };
         self.core.quota_set(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// Counts the stored messages that a purge or a change of settings would delete, and changes nothing. Needs the right
+    /// to purge the room.
+    pub async fn preview_deletion(
+        &self,
+        room: RoomId,
+        change: v1::preview_deletion_request::Change,
+    ) -> Result<v1::PreviewDeletionResponse, Error> {
+        let room = v1::RoomRef { room: Some(v1::room_ref::Room::RoomId(room.to_bytes())) };
+        let request = v1::PreviewDeletionRequest { room: Some(room), change: Some(change) };
+        self.core.deletion_preview(&self.core.target(Target::Any), request).await
     }
 
     /// Returns the sizes of one page of rooms, ordered by subject, and the token of the next page. Rooms that the

@@ -79,3 +79,8 @@ pub const ROLLBACKS_LEVEL: u32 = 14;
 pub const RUNS_LEVEL: u32 = 14;
 /// The feature level from which the nodes know which parts make a file.
 pub const UPLOADS_LEVEL: u32 = 14;
+
+/// The feature level from which a file counts as one message for a room's limit on messages.
+pub const FILE_COUNTS_LEVEL: u32 = 15;
+/// The feature level from which a work queue at its limit of size or count makes publishers wait, and deletes nothing.
+pub const FULL_QUEUES_LEVEL: u32 = 15;

@@ -91,6 +91,7 @@ pub use publish::sealed_with;
 pub use publish::signature::not_signed;
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
 pub use room::action::{Action, Refusal};
+pub use room::capacity::QueueFill;
 pub use room::is_ephemeral;
 pub use room::roster::verify_roster;
 pub use rows::{MemoryRows, Rows, key};

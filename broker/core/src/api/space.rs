@@ -3,7 +3,8 @@
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::space_service_server::SpaceService;
 use unibus_proto::v1::{
-    GetQuotasRequest, GetQuotasResponse, ListRoomUsageRequest, ListRoomUsageResponse, SetQuotaRequest, SetQuotaResponse,
+    GetQuotasRequest, GetQuotasResponse, ListRoomUsageRequest, ListRoomUsageResponse, PreviewDeletionRequest,
+    PreviewDeletionResponse, SetQuotaRequest, SetQuotaResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -27,5 +28,13 @@ impl<E: Env> SpaceService for Api<E> {
     ) -> Result<Response<ListRoomUsageResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.list_room_usage(&caller, request.into_inner()).await)
+    }
+
+    async fn preview_deletion(
+        &self,
+        request: Request<PreviewDeletionRequest>,
+    ) -> Result<Response<PreviewDeletionResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.preview_deletion(&caller, request.into_inner()).await)
     }
 }

@@ -26,7 +26,7 @@ pub(crate) mod restore;
 mod set_aside;
 mod settings;
 mod succession;
-mod sweep;
+pub(crate) mod sweep;
 mod unacked;
 mod views;
 mod waiting;

@@ -7,12 +7,12 @@ use std::ops::Range;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{ConsumerRow, RoomRow};
-use unibus_proto::v1::SequenceRange;
+use unibus_proto::v1::{SequenceRange, UnfinishedJobs};
 
-use super::ConsumerId;
 use super::dead::DeadLetterShelf;
 use super::overflow::Overflow;
 use super::unacked::sequences;
+use super::{ConsumerId, read_room_consumers};
 use crate::backlog;
 use crate::room::retention::{self, DeletionBudget};
 use crate::room::{files, gaps, spans};
@@ -102,14 +102,7 @@ fn sweep_range(
     if !untracked.is_empty() {
         kept.ranges.extend(backlog::skipped_ranges_in(step.rows, id, untracked));
     }
-    for (consumer, row) in consumers {
-        kept.add_unfinished_jobs(step.rows, consumer, row);
-    }
-    // Skipping is not finishing. A removed consumer, however, has finished all that the sweep may pass.
-    if room.vacancies.is_empty() {
-        let skipped = consumers.iter().map(|(_, row)| row.skipped_from..row.skipped_to);
-        kept.ranges.extend(skipped.reduce(|one, other| one.start.max(other.start)..one.end.min(other.end)));
-    }
+    kept.add_needed_jobs(step.rows, room, consumers);
 
     let end = kept.window.end;
     let deletion = gaps::delete_entries(step, (id, room), &kept.complement(), 0, budget);
@@ -121,6 +114,32 @@ fn sweep_range(
     deletion.reached.min(end)
 }
 
+/// Lists the ranges from `from` on whose jobs all consumers of a room have finished, so that a work queue deletes them.
+pub(crate) fn jobs_finished_by_all(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> Vec<Range<u64>> {
+    let consumers = read_room_consumers(rows, id, usize::MAX);
+    let passed_by_all = consumers.iter().map(|(_, row)| row.next_sequence).min().unwrap_or(0);
+    let mut kept = KeptEntries::unlimited(from..passed_by_all.max(from));
+    kept.add_needed_jobs(rows, room, &consumers);
+    kept.complement()
+}
+
+/// Counts for each consumer of a room its unfinished jobs within `range`. Consumers without any are left out.
+pub(crate) fn count_unfinished_jobs(
+    rows: &dyn Rows,
+    (id, room): (RoomId, &RoomRow),
+    range: Range<u64>,
+) -> Vec<UnfinishedJobs> {
+    let count_jobs = |range: Range<u64>| backlog::count_jobs_in(rows, (id, room), range);
+    let count_for = |(consumer, row): (ConsumerId, ConsumerRow)| {
+        let mut kept = KeptEntries::unlimited(range.start..row.next_sequence.clamp(range.start, range.end));
+        kept.add_unfinished_jobs(rows, &consumer, &row);
+        kept.ranges.extend(row.set_aside.iter().map(|range| range.start..range.end));
+        let count = count_jobs(range.clone()) - kept.complement().into_iter().map(count_jobs).sum::<u64>();
+        UnfinishedJobs { user: consumer.user.to_string(), consumer: consumer.name.to_string(), count }
+    };
+    read_room_consumers(rows, id, usize::MAX).into_iter().map(count_for).filter(|jobs| jobs.count > 0).collect()
+}
+
 /// The entries within a window that a work queue must keep. The window ends early where a list has reached its `limit`.
 struct KeptEntries {
     window: Range<u64>,
@@ -129,6 +148,21 @@ struct KeptEntries {
 }
 
 impl KeptEntries {
+    fn unlimited(window: Range<u64>) -> Self {
+        Self { window, limit: usize::MAX, ranges: Vec::new() }
+    }
+
+    fn add_needed_jobs(&mut self, rows: &dyn Rows, room: &RoomRow, consumers: &[(ConsumerId, ConsumerRow)]) {
+        for (consumer, row) in consumers {
+            self.add_unfinished_jobs(rows, consumer, row);
+        }
+        // Skipping is not finishing. A removed consumer, however, has finished all that the sweep may pass.
+        if room.vacancies.is_empty() {
+            let skipped = consumers.iter().map(|(_, row)| row.skipped_from..row.skipped_to);
+            self.ranges.extend(skipped.reduce(|one, other| one.start.max(other.start)..one.end.min(other.end)));
+        }
+    }
+
     fn add_unfinished_jobs(&mut self, rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) {
         self.ranges.extend(row.unacked.iter().map(sequences));
         for (shelf, summary) in [(DeadLetterShelf::Dead, row.dead), (DeadLetterShelf::Revived, row.revived)] {

@@ -5,6 +5,7 @@ use unibus_proto::row::{FileMessageRow, FileRow, RoomRow, SpanRow};
 
 use crate::invariants::{Result, check_each_row, ensure};
 use crate::key::{Key, ordinal};
+use crate::room::files::uncounted_parts;
 use crate::room::spans::{clip, deleted_span_at, end_sequence};
 use crate::rows::{self, Rows};
 
@@ -13,6 +14,7 @@ pub(super) fn check_room_files(
     rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
     spans: &[SpanRow],
+    level: u32,
 ) -> std::result::Result<u64, String> {
     let parts: Vec<_> =
         spans.iter().filter(|span| span.upload != 0).filter_map(|it| clip(it, room.floor..u64::MAX)).collect();
@@ -31,6 +33,10 @@ pub(super) fn check_room_files(
     let found = [files.len() as u64, incomplete.clone().map(|it| it.parts).sum(), incomplete.map(|it| it.bytes).sum()];
     let counted = [room.files, room.uploading_entries, room.uploading_bytes];
     ensure(found == counted, || format!("it has the files, uploading parts and bytes {found:?}, counted {counted:?}"))?;
+    let uncounted: u64 = files.iter().map(|file| uncounted_parts(file, level)).sum();
+    ensure(uncounted == room.uncounted_parts, || {
+        format!("it has {uncounted} parts that are no messages, counted {}", room.uncounted_parts)
+    })?;
     Ok(files.iter().map(|file| 1 + u64::from(file.message_sequence != 0) + u64::from(file.due_ms != 0)).sum())
 }
 

@@ -10,7 +10,7 @@ use crate::apply::Machine;
 use crate::invariants::{Result, check_each_row, count_rows, ensure};
 use crate::key::{Key, ordinal};
 use crate::room::closing;
-use crate::room::retention::{counted_bytes, counted_entries, is_sealed, retention_policy};
+use crate::room::retention::{counted_bytes, counted_entries, counted_messages, deleting_limits, is_sealed};
 use crate::room::spans::{bytes_below, end_sequence, entry_sizes};
 use crate::rows::{self, Rows};
 
@@ -26,11 +26,11 @@ pub(crate) fn check_invariants(machine: &Machine) -> Result {
         due += u64::from(room.retention_due_ms > 0);
         check_spans_cover_timeline(&room, &all)?;
         check_gaps(&room, &all)?;
-        files += super::files::check_room_files(rows, (id, &room), &all)?;
+        files += super::files::check_room_files(rows, (id, &room), &all, group.feature_level)?;
         for span in all.iter().filter(|span| !span.is_deleted) {
             *live.entry(span.segment).or_insert(0) += end_sequence(span) - span.first_sequence.max(room.floor);
         }
-        check_retention_is_met_or_due(&room, &all, group.at_ms)?;
+        check_retention_is_met_or_due(&room, &all, &group)?;
         let is_noted = room.retention_due_ms == 0 || rows::exists(rows, &Key::RetentionDue(room.retention_due_ms, id));
         ensure(is_noted, || format!("due at {}, but no row says so", room.retention_due_ms))
     })?;
@@ -105,9 +105,10 @@ fn check_gaps(room: &RoomRow, spans: &[SpanRow]) -> Result {
 }
 
 /// Checks that a room keeps more than its retention policy allows only if the next tick will trim it.
-fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64) -> Result {
-    let (policy, due_ms) = (retention_policy(room), room.retention_due_ms);
-    let is_due = due_ms > 0 && due_ms <= now_ms;
+fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], group: &GroupRow) -> Result {
+    let policy = deleting_limits(room, group.feature_level);
+    let due_ms = room.retention_due_ms;
+    let is_due = due_ms > 0 && due_ms <= group.at_ms;
     let kept = counted_entries(room);
     let kept_bytes = counted_bytes(room);
     ensure(is_due || room.floor >= room.purged_below, || {
@@ -117,8 +118,8 @@ fn check_retention_is_met_or_due(room: &RoomRow, spans: &[SpanRow], now_ms: u64)
     ensure(!closing::is_closed(room) || (spans.is_empty() && due_ms > 0) || is_due, || {
         format!("removed, but {kept} entries are kept, due at {due_ms}")
     })?;
-    ensure(is_due || policy.max_messages == 0 || kept <= policy.max_messages, || {
-        format!("{kept} entries, at most {} are kept", policy.max_messages)
+    ensure(is_due || policy.max_messages == 0 || counted_messages(room) <= policy.max_messages, || {
+        format!("{} messages, at most {} are kept", counted_messages(room), policy.max_messages)
     })?;
     ensure(is_due || policy.max_bytes == 0 || kept_bytes <= policy.max_bytes || kept <= 1, || {
         format!("{kept_bytes} bytes in {kept} entries, at most {} are kept", policy.max_bytes)

@@ -14,9 +14,9 @@ use unibus_trust::parse_public_key;
 
 use crate::deletion::wipe;
 use crate::key::{Key, ordinal, range_of_kind};
-use crate::level::{KEYRINGS_LEVEL, RUNS_LEVEL};
+use crate::level::{FILE_COUNTS_LEVEL, KEYRINGS_LEVEL, RUNS_LEVEL};
 use crate::meta::{invitation, node};
-use crate::room::retention;
+use crate::room::{files, retention};
 use crate::rows;
 use crate::step::{CommandReply, Step, done};
 
@@ -49,6 +49,9 @@ pub(crate) fn raise_feature_level(step: &mut Step<'_>, raise: FeatureLevel) -> R
         wipe::schedule_wipe_for_upgrade(step, raise.level);
         let knew_wipes = step.has_wipes_level();
         let knew_gaps = step.has_gaps_level();
+        if step.group.feature_level < FILE_COUNTS_LEVEL && raise.level >= FILE_COUNTS_LEVEL {
+            files::count_stored_files_once(step);
+        }
         step.group.feature_level = step.group.feature_level.max(raise.level);
         if !knew_wipes && (step.group.segment > 0 || step.group.segment_bytes > 0) {
             // Earlier deletions were not recorded.

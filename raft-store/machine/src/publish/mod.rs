@@ -263,7 +263,7 @@ impl<'a> GroupPublisher<'a> {
                 let bytes = self.appender.assign_last_to_upload(upload.id);
                 files::add_part(step, room, (self.ids.user.as_str(), upload), sequence.0, bytes);
             }
-            Some(Upload { id, .. }) => files::complete_file(step.rows, room, id, sequence.0),
+            Some(Upload { id, .. }) => files::complete_file(step, room, id, sequence.0),
             None => {}
         }
         if let Some(sealed) = sealed.as_ref().filter(|_| step.has_keyrings_level()) {
@@ -278,10 +278,10 @@ impl<'a> GroupPublisher<'a> {
         // Earlier parts in the appender are in the file's row already.
         let added = match message.part {
             true => Amount { entries: 1, bytes: message.body.len() as u64 },
-            false => self.appender.amount_with(&self.sender, message),
+            false => self.appender.amount_with(&self.sender, message, step.group.feature_level),
         };
         let room = (self.ids.room, &self.room.row);
-        files::check_upload(step.rows, room, (self.ids.user.as_str(), upload), message.part, added)
+        files::check_upload(step, room, (self.ids.user.as_str(), upload), message.part, added)
     }
 
     fn abandon_upload(&self, step: &mut Step<'_>, upload: Option<Upload>) {

@@ -4,7 +4,10 @@
 //! A file is *dropped* when its message or one of its parts is deleted, or when its upload ends without a message. The
 //! next ticks delete its remaining parts, and its row goes with the last one. If retention deletes a part, the message
 //! goes at once.
+//!
+//! From feature level 15 on, a complete file counts as one message, however many parts it has.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use unibus_proto::code::ErrorCode;
@@ -19,11 +22,11 @@ use unibus_proto::v1::{Reject, Upload};
 use unibus_trust::room_closed_error;
 
 use super::retention::{self, DeletionBudget};
-use super::{closing, gaps, spans};
+use super::{capacity, closing, gaps, spans};
 use crate::backlog;
 use crate::consumer;
-use crate::key::{Key, ordinal, range_of_kind};
-use crate::level::UPLOADS_LEVEL;
+use crate::key::{Key, ordinal, range_of_kind, range_of_room};
+use crate::level::{FILE_COUNTS_LEVEL, UPLOADS_LEVEL};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -45,7 +48,30 @@ impl Amount {
     }
 }
 
-fn read_file(rows: &dyn Rows, room: RoomId, upload: u64) -> Option<FileRow> {
+/// Returns the number of a file's parts that the limit on messages does not count. The file's message counts in their
+/// place. A whole file without a message counts with one of its parts.
+pub(crate) fn uncounted_parts(file: &FileRow, level: u32) -> u64 {
+    if level < FILE_COUNTS_LEVEL || !file.is_complete {
+        return 0;
+    }
+    file.parts - u64::from(file.message_sequence == 0 && !file.is_dropped)
+}
+
+/// Makes each stored file count as one message, when a shard reaches [`FILE_COUNTS_LEVEL`].
+pub(crate) fn count_stored_files_once(step: &mut Step<'_>) {
+    let (from, to) = range_of_kind(ordinal::FILE);
+    let mut parts_by_room = BTreeMap::<RoomId, u64>::new();
+    for (key, value) in step.rows.scan(&from, &to, usize::MAX) {
+        let Some(Key::File(id, _)) = Key::parse(&key) else { unreachable!("{key:?} among the files") };
+        *parts_by_room.entry(id).or_default() += uncounted_parts(&rows::decode(&key, value), FILE_COUNTS_LEVEL);
+    }
+    for (id, uncounted_parts) in parts_by_room {
+        let room: RoomRow = rows::get(step.rows, &Key::Room(id)).expect("a file has its room");
+        rows::put(step.rows, &Key::Room(id), &RoomRow { uncounted_parts, ..room });
+    }
+}
+
+pub(super) fn read_file(rows: &dyn Rows, room: RoomId, upload: u64) -> Option<FileRow> {
     rows::get(rows, &Key::File(room, upload))
 }
 
@@ -75,12 +101,14 @@ fn store_file(rows: &mut dyn Rows, room: RoomId, upload: u64, file: FileRow, due
 /// Checks that an upload may continue with a part, or with its message if `is_part` is false. `added` is the amount
 /// that this adds to the room's spans.
 pub(crate) fn check_upload(
-    rows: &dyn Rows,
+    step: &Step<'_>,
     (id, room): (RoomId, &RoomRow),
     (user, upload): (&str, Upload),
     is_part: bool,
     added: Amount,
 ) -> Result<(), Reject> {
+    let rows: &dyn Rows = step.rows;
+    let level = step.group.feature_level;
     let file = read_file(rows, id, upload.id);
     let is_whole = match &file {
         // A large purge takes several ticks to reach the parts that it deletes.
@@ -92,21 +120,28 @@ pub(crate) fn check_upload(
     require(is_whole, parts_lost_error)?;
 
     let file = file.unwrap_or_default();
-    let own = Amount { entries: file.parts, bytes: file.bytes };
-    if is_part {
+    let counts_parts = level < FILE_COUNTS_LEVEL;
+    let own = Amount { entries: if counts_parts { file.parts } else { 0 }, bytes: file.bytes };
+    // A queue that makes its publishers wait deletes nothing for a file, so only the file's own size matters there.
+    if is_part || capacity::makes_publishers_wait(room, level) {
         // The message needs an entry too.
-        return require(own.plus(2, added.bytes).fits_retention(room), file_too_large_error);
+        let entries = if counts_parts { 2 } else { 1 };
+        let bytes = if is_part { added.bytes } else { 0 };
+        return require(own.plus(entries, bytes).fits_retention(room), file_too_large_error);
     }
 
     // Retention deletes oldest first, so it must also keep all that was stored since the first part.
     let mut needed = own.plus(added.entries, added.bytes);
-    if !needed.plus(retention::counted_entries(room), retention::counted_bytes(room)).fits_retention(room) {
-        let counts = |span: &&SpanRow| {
-            let is_complete = || read_file(rows, id, span.upload).is_some_and(|file| file.is_complete);
-            !span.is_deleted && span.upload != upload.id && (span.upload == 0 || is_complete())
-        };
+    if !needed.plus(retention::counted_messages(room), retention::counted_bytes(room)).fits_retention(room) {
         let since = spans::read_spans(rows, (id, room), file.first_sequence..u64::MAX, usize::MAX);
-        needed = since.iter().filter(counts).fold(needed, |sum, span| sum.plus(span.count, span.bytes));
+        for span in since.iter().filter(|span| !span.is_deleted && span.upload != upload.id) {
+            if span.upload == 0 {
+                needed = needed.plus(span.count, span.bytes);
+            } else if let Some(other) = read_file(rows, id, span.upload).filter(|other| other.is_complete) {
+                let stands_for_file = other.message_sequence == 0 && other.end_sequence == spans::end_sequence(span);
+                needed = needed.plus(if counts_parts { span.count } else { stands_for_file.into() }, span.bytes);
+            }
+        }
     }
     require(needed.fits_retention(room), file_too_large_error)
 }
@@ -151,18 +186,20 @@ pub(crate) fn add_part(
 /// Lets the parts of a file count for retention. `message_sequence` is that of its message, or 0 if it gets none.
 /// [`check_upload`] must have accepted the file.
 pub(crate) fn complete_file(
-    rows: &mut dyn Rows,
+    step: &mut Step<'_>,
     (id, room): (RoomId, &mut RoomRow),
     upload: u64,
     message_sequence: u64,
 ) {
-    let file = read_file(rows, id, upload).expect("a checked upload has its row");
+    let file = read_file(step.rows, id, upload).expect("a checked upload has its row");
+    let file = FileRow { is_complete: true, message_sequence, ..file };
     room.uploading_entries -= file.parts;
     room.uploading_bytes -= file.bytes;
+    room.uncounted_parts += uncounted_parts(&file, step.group.feature_level);
     if message_sequence != 0 {
-        rows::put(rows, &Key::FileMessage(id, message_sequence), &FileMessageRow { upload });
+        rows::put(step.rows, &Key::FileMessage(id, message_sequence), &FileMessageRow { upload });
     }
-    store_file(rows, id, upload, FileRow { is_complete: true, message_sequence, ..file }, 0);
+    store_file(step.rows, id, upload, file, 0);
 }
 
 /// Drops a user's incomplete file. Does nothing if the user has no such upload.
@@ -193,11 +230,16 @@ pub(crate) fn drop_files_named_in(step: &mut Step<'_>, room: RoomId, ranges: &[R
 }
 
 /// Subtracts the deleted `parts` from their file. The rest is useless without them, so the file is dropped.
-pub(crate) fn subtract_parts(rows: &mut dyn Rows, (id, room): (RoomId, &mut RoomRow), parts: &SpanRow) {
+pub(crate) fn subtract_parts(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), parts: &SpanRow) {
+    let level = step.group.feature_level;
+    let rows = &mut *step.rows;
     let mut file = read_file(rows, id, parts.upload).expect("a part has its file");
+    room.uncounted_parts -= uncounted_parts(&file, level);
+    file.is_dropped = true;
     file.first_sequence = spans::end_sequence(parts);
     file.parts -= parts.count;
     file.bytes -= parts.bytes;
+    room.uncounted_parts += uncounted_parts(&file, level);
     if !file.is_complete {
         room.uploading_entries -= parts.count;
         room.uploading_bytes -= parts.bytes;
@@ -228,7 +270,7 @@ fn delete_parts_in(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), uplo
     let parts = file.first_sequence..file.end_sequence;
     let deletion = gaps::delete_entries(step, (id, room), &[parts], upload, budget);
     for parts in &deletion.spans {
-        subtract_parts(step.rows, (id, room), parts);
+        subtract_parts(step, (id, room), parts);
     }
     if let Some(file) = read_file(step.rows, id, upload) {
         rows::put(step.rows, &Key::File(id, upload), &FileRow { first_sequence: deletion.reached, ..file });
@@ -300,6 +342,23 @@ pub(crate) fn first_part_of_files_from(rows: &dyn Rows, (id, room): (RoomId, &Ro
     files.map(|file| file.first_sequence).fold(sequence, u64::min)
 }
 
+/// Lists the messages at or after `floor` whose files have a part below it.
+pub(super) fn messages_of_files_cut_at(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), floor: u64) -> Vec<u64> {
+    let messages = whole_files_below(rows, id, floor).map(|file| file.message_sequence);
+    messages.filter(|sequence| (floor..room.next_sequence).contains(sequence)).collect()
+}
+
+/// Counts the complete files that have a part below `floor`, and no message.
+pub(super) fn count_files_without_message_below(rows: &dyn Rows, id: RoomId, floor: u64) -> u64 {
+    whole_files_below(rows, id, floor).filter(|file| file.message_sequence == 0).count() as u64
+}
+
+fn whole_files_below(rows: &dyn Rows, id: RoomId, floor: u64) -> impl Iterator<Item = FileRow> {
+    let (from, to) = range_of_room(ordinal::FILE, id);
+    let files = rows.scan(&from, &to, usize::MAX).into_iter().map(|(key, value)| rows::decode::<FileRow>(&key, value));
+    files.filter(move |file| file.is_complete && !file.is_dropped && file.first_sequence < floor)
+}
+
 /// Drops a file and begins to delete its parts, unless it is whole and has a message at or after `sequence`.
 pub(crate) fn delete_unless_named_from(
     step: &mut Step<'_>,
@@ -310,6 +369,10 @@ pub(crate) fn delete_unless_named_from(
 ) {
     let goes = |file: &FileRow| file.is_dropped || file.message_sequence < sequence;
     if let Some(file) = read_file(step.rows, id, upload).filter(goes) {
+        let level = step.group.feature_level;
+        room.uncounted_parts -= uncounted_parts(&file, level);
+        let file = FileRow { is_dropped: true, ..file };
+        room.uncounted_parts += uncounted_parts(&file, level);
         drop_file(step.rows, id, upload, file);
         delete_parts_in(step, (id, room), upload, budget);
     }
@@ -374,8 +437,8 @@ pub(crate) fn change_upload(step: &mut Step<'_>, command: &UploadChange) -> Resu
                     room.subject
                 ))
             })?;
-            check_upload(step.rows, (id, &room), (user, upload), false, Amount { entries: 1, bytes: 0 })?;
-            complete_file(step.rows, (id, &mut room), upload.id, 0);
+            check_upload(step, (id, &room), (user, upload), false, Amount { entries: 1, bytes: 0 })?;
+            complete_file(step, (id, &mut room), upload.id, 0);
             super::save_with_retention(step, id, room);
         }
     }

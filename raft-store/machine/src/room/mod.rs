@@ -4,10 +4,12 @@
 pub(crate) mod abandoned;
 pub(crate) mod access;
 pub(crate) mod action;
+pub(crate) mod capacity;
 pub(crate) mod closing;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;
+mod preview;
 pub(crate) mod purge;
 pub(crate) mod retention;
 pub(crate) mod rollback;

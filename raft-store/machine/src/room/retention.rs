@@ -15,7 +15,7 @@
 //! A span is also deleted once all its messages have expired. Roster events stay as long as the messages around them.
 //!
 //! In a work queue, the next tick after an acknowledgement examines all consumers, and deletes the entries that they
-//! have finished.
+//! have finished. Its limits on size and count delete nothing (see `capacity.rs`).
 
 use std::collections::BTreeMap;
 
@@ -31,7 +31,7 @@ use crate::deletion::{rewrite, wipe};
 use crate::event::{Event, StoredDelivery};
 use crate::key::{Key, ordinal, range_of_kind, range_of_spans};
 use crate::room::spans::{self, bytes_below, end_sequence, oldest_span};
-use crate::room::{closing, files, purge};
+use crate::room::{capacity, closing, files, purge};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -136,6 +136,11 @@ pub(crate) fn counted_entries(room: &RoomRow) -> u64 {
     room.next_sequence - room.floor - room.deleted_entries - uploading
 }
 
+/// Returns the number that the limit on messages applies to: [`counted_entries`], with one entry for each file.
+pub(crate) fn counted_messages(room: &RoomRow) -> u64 {
+    counted_entries(room) - room.uncounted_parts
+}
+
 /// Returns the bytes of the stored entries that retention counts, which excludes the parts of incomplete files.
 pub(crate) fn counted_bytes(room: &RoomRow) -> u64 {
     let uploading = if mutants::is(mutants::PARTS_COUNTED_EARLY) { 0 } else { room.uploading_bytes };
@@ -145,6 +150,15 @@ pub(crate) fn counted_bytes(room: &RoomRow) -> u64 {
 /// Returns the room's retention policy. The default policy keeps everything.
 pub(crate) fn retention_policy(room: &RoomRow) -> RoomRetention {
     room.policy.and_then(|policy| policy.retention).unwrap_or_default()
+}
+
+/// Returns the limits for which a room deletes entries at the feature `level`.
+pub(crate) fn deleting_limits(room: &RoomRow, level: u32) -> RoomRetention {
+    let policy = retention_policy(room);
+    if capacity::makes_publishers_wait(room, level) {
+        return RoomRetention { max_age_ms: policy.max_age_ms, ..RoomRetention::default() };
+    }
+    policy
 }
 
 /// Returns the log time in milliseconds at which a time to live that starts at `at_ms` ends. 0 means never.
@@ -273,7 +287,7 @@ fn schedule_pending_work(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow)
 }
 
 fn raise_floor(step: &mut Step<'_>, (id, room): (RoomId, &mut RoomRow), budget: &mut DeletionBudget) {
-    let policy = retention_policy(room);
+    let policy = deleting_limits(room, step.group.feature_level);
     let keeps_all = policy == RoomRetention::default()
         && oldest_span(room).is_none_or(|span| span.expires_ms == 0 && !span.is_deleted);
     if keeps_all && room.purged_below <= room.floor && !closing::is_closed(room) {
@@ -337,7 +351,7 @@ fn subtract_passed_entries(
     budget.record_deleted_entries(passed.segment, passed.count);
     room.size_bytes = room.size_bytes.saturating_sub(passed.bytes);
     if passed.upload != 0 {
-        files::subtract_parts(step.rows, (id, room), passed);
+        files::subtract_parts(step, (id, room), passed);
     }
 }
 
@@ -348,15 +362,15 @@ fn required_floor(span: &SpanRow, room: &RoomRow, policy: &RoomRetention, now_ms
     if policy.max_age_ms > 0 && span.last_ms.saturating_add(policy.max_age_ms) <= now_ms {
         return end;
     }
-    let entries = counted_entries(room);
     if policy.max_messages > 0 {
-        floor = floor.max(room.floor + entries.saturating_sub(policy.max_messages));
+        // An excess of one is enough to cut a file, which then goes as a whole.
+        floor = floor.max(room.floor + counted_messages(room).saturating_sub(policy.max_messages));
     }
     if policy.max_bytes > 0 && counted_bytes(room) > policy.max_bytes {
         let excess_end =
             spans::sequence_after_bytes(span, bytes_below(span, room.floor) + counted_bytes(room) - policy.max_bytes);
         // The newest entry stays, however large it is.
-        floor = floor.max(excess_end.min(room.floor + entries.saturating_sub(1)));
+        floor = floor.max(excess_end.min(room.floor + counted_entries(room).saturating_sub(1)));
     }
     floor.min(end)
 }

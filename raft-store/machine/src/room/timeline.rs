@@ -18,6 +18,7 @@ use unibus_trust::mutants;
 
 use crate::event::{Event, StoredDelivery};
 use crate::key::Key;
+use crate::level::FILE_COUNTS_LEVEL;
 use crate::meta::recovery;
 use crate::room::files::Amount;
 use crate::room::retention;
@@ -158,9 +159,10 @@ impl Appender {
     }
 
     /// Returns an upper bound of the entries that this appender has once it has taken `message`.
-    pub(crate) fn amount_with(&self, sender: &Sender, message: &OutgoingMessage) -> Amount {
+    pub(crate) fn amount_with(&self, sender: &Sender, message: &OutgoingMessage, level: u32) -> Amount {
+        let uncounted_parts = if level >= FILE_COUNTS_LEVEL { self.uploads.len() } else { 0 };
         Amount {
-            entries: self.deliveries.len() as u64 + 1,
+            entries: (self.deliveries.len() - uncounted_parts) as u64 + 1,
             bytes: self.bytes + entry_bytes_max(sender, message) as u64,
         }
     }

@@ -161,8 +161,8 @@ impl<E: Env> Service<E> {
             kept_ms: request.kept_ms,
             ttl_ms,
         };
-        let queued = match self.room_size_limit(&permit.row).filter(|_| !is_question) {
-            Some(limit) => self.publish_within_quota(limit, permit, group, spans)?.boxed().left_future(),
+        let queued = match self.room_space(&permit)?.filter(|_| !is_question) {
+            Some(space) => self.publish_within_space(space, permit, group, spans)?.boxed().left_future(),
             None => self.shards().publish(permit.shard, group, spans)?.right_future(),
         };
         let service = self.clone();

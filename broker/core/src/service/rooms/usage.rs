@@ -1,5 +1,5 @@
-//! Lists the disk usage of rooms, and purges rooms. An admin of the cluster sees the size of every room and may purge
-//! it, but gets no other right in it.
+//! Lists the disk usage of rooms, purges rooms, and counts the messages that a change would delete. An admin of the
+//! cluster sees the size of every room and may purge it, but gets no other right in it.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -7,9 +7,11 @@ use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RoomPurge, RoomReclaim, proposal::Command};
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::preview_deletion_request::Change;
 use unibus_proto::v1::purge_room_request::Before;
 use unibus_proto::v1::{
-    ListRoomUsageRequest, ListRoomUsageResponse, PurgeRoomRequest, PurgeRoomResponse, RoomRole, RoomUsage,
+    ListRoomUsageRequest, ListRoomUsageResponse, PreviewDeletionRequest, PreviewDeletionResponse, PurgeRoomRequest,
+    PurgeRoomResponse, RoomRetention, RoomRole, RoomUsage,
 };
 use unibus_raft_store::env::Env;
 
@@ -20,6 +22,8 @@ use crate::service::{Caller, Failure, Outcome, Service, check};
 /// A page of room usage ends once its rooms have this many members in total, because all members are read to find the
 /// admins.
 const PAGE_MEMBERS_MAX: u32 = 20_000;
+/// Time by which the time of a purge may lie in the future, so that "now" by a client's clock is accepted.
+const PURGE_CLOCK_SKEW_MS: u64 = 2_000;
 
 impl<E: Env> Service<E> {
     /// Lists a page of all rooms for an admin of the cluster.
@@ -86,6 +90,56 @@ impl<E: Env> Service<E> {
         Ok((self.operator_permit(admin, wanted).ok_or(refusal)?, Some(admin)))
     }
 
+    /// Counts the messages that a purge or a change of settings would delete.
+    pub async fn preview_deletion(
+        &self,
+        caller: &Caller,
+        request: PreviewDeletionRequest,
+    ) -> Outcome<PreviewDeletionResponse> {
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let own = self.linearizable_permit(caller, &wanted, Action::Purge).await;
+        let (permit, _) = self.or_operator_permit(caller, &wanted, own).await?;
+        let replica = self.shards().group(permit.shard)?;
+        let preview_purge = |sequence| replica.view(|machine| machine.preview_purge(permit.room, sequence));
+        let preview = match request.change {
+            Some(Change::BeforeSequence(sequence)) => preview_purge(sequence),
+            Some(Change::BeforeTimeMs(time_ms)) => preview_purge(self.end_of_purge_before(&permit, time_ms).await?),
+            Some(Change::Settings(settings)) => {
+                let too_old_below = self.end_of_newly_too_old(&permit, settings.retention).await?;
+                replica.view(|machine| machine.preview_settings(permit.room, settings, too_old_below))
+            }
+            None => return Err(Failure::invalid("change: not set, expected a sequence, a time or settings")),
+        };
+        Ok(preview.unwrap_or_default())
+    }
+
+    /// Returns the sequence below which entries exceed the age limit in `wanted`, or 0 unless that is a stricter limit
+    /// than the room's own.
+    async fn end_of_newly_too_old(&self, permit: &Permit, wanted: Option<RoomRetention>) -> Outcome<u64> {
+        let age_of = |retention: Option<RoomRetention>| retention.map_or(0, |retention| retention.max_age_ms);
+        let age_ms = age_of(wanted);
+        let own_age_ms = age_of(permit.row.policy.and_then(|policy| policy.retention));
+        if age_ms == 0 || (1..=age_ms).contains(&own_age_ms) {
+            return Ok(0);
+        }
+        self.first_sequence_at(permit, self.now_ms().saturating_sub(age_ms)).await
+    }
+
+    /// Returns the first sequence that a purge before `time_ms` keeps. Fails if that time is in the future.
+    async fn end_of_purge_before(&self, permit: &Permit, time_ms: u64) -> Outcome<u64> {
+        // Timestamps stay ahead of the clocks for a while after those were set back.
+        let now_ms = self.now_ms().max(self.shards().log_time_now(permit.shard));
+        if time_ms > now_ms + PURGE_CLOCK_SKEW_MS {
+            return Err(Failure::invalid(format!(
+                "before: found a time {} s in the future, expected one in the past; to delete every message of {}, \
+                 purge before `latest`, which is the sequence after the room's head",
+                (time_ms - now_ms) / 1_000,
+                permit.row.subject
+            )));
+        }
+        self.first_sequence_at(permit, time_ms).await
+    }
+
     /// Deletes the oldest entries of a room.
     pub async fn purge_room(&self, caller: &Caller, request: PurgeRoomRequest) -> Outcome<PurgeRoomResponse> {
         let (user, _) = caller.user()?;
@@ -94,7 +148,7 @@ impl<E: Env> Service<E> {
         let (permit, operator) = self.or_operator_permit(caller, &wanted, own).await?;
         let before_sequence = match request.before {
             Some(Before::Sequence(sequence)) => sequence,
-            Some(Before::TimeMs(time_ms)) => self.first_sequence_at(&permit, time_ms).await?,
+            Some(Before::TimeMs(time_ms)) => self.end_of_purge_before(&permit, time_ms).await?,
             None => return Err(Failure::invalid("before: not set, expected a sequence or a time")),
         };
 
