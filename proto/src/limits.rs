@@ -75,7 +75,8 @@ pub const DEVICES_PER_REQUEST_MAX: usize = 250;
 /// Maximum size of a letter from one device to another.
 pub const MAIL_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of new keyrings that a user's devices may store in one room in a day. A writing device needs a new
-/// keyring after each change of the room's members or their devices. Messages, schedules and keys each have this limit.
+/// keyring after each change of the room's members or their devices. Messages, repeating schedules and keys each have
+/// this limit.
 pub const KEYRINGS_PER_DAY_MAX: u32 = 10_000;
 /// Maximum number of wraps (a keyring's secret, encrypted for one device) in one request.
 pub const WRAPS_PER_REQUEST_MAX: usize = 1_000;

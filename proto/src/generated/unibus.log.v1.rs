@@ -903,7 +903,7 @@ pub struct ConsumerRef {
     /// The user, as signed in.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
-    /// Unique among the user's consumers in the room.
+    /// Unique among the user's consumers in the room. From level 15 on, a new consumer cannot take another user's name.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
 }
@@ -947,6 +947,9 @@ pub struct ConsumerPut {
     /// The limit on its deliveries; not set: unchanged. Known from level 13 on.
     #[prost(message, optional, tag = "12")]
     pub rate: ::core::option::Option<super::super::v1::Rate>,
+    /// The requesting user, who must be able to read the room; empty = the consumer's user. Ignored below level 15.
+    #[prost(string, tag = "20")]
+    pub actor: ::prost::alloc::string::String,
 }
 /// Creates, changes or removes a consumer over a filter, and the consumers of its name in the rooms that it selects.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1058,6 +1061,12 @@ pub struct ConsumerFetch {
     /// Number of entries among `count_max` that will wait for a free handler. Ignored below level 14.
     #[prost(uint32, tag = "7")]
     pub prefetch: u32,
+    /// The requesting user, who must be able to read the room; empty = the consumer's user. Ignored below level 15.
+    #[prost(string, tag = "20")]
+    pub actor: ::prost::alloc::string::String,
+    /// If set, the worker gets at most half of the consumer's leases; 0 = it has no others. Ignored below level 15.
+    #[prost(fixed64, optional, tag = "21")]
+    pub worker_id: ::core::option::Option<u64>,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

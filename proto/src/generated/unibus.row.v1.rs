@@ -380,6 +380,9 @@ pub struct RoomRow {
     /// part of a file that stays.
     #[prost(message, optional, tag = "34")]
     pub unpurged: ::core::option::Option<super::super::v1::SequenceRange>,
+    /// Number of the stored parts of complete files that the limit on messages does not count. 0 below level 15.
+    #[prost(uint64, tag = "35")]
+    pub uncounted_parts: u64,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1021,6 +1024,9 @@ pub struct FilterRow {
     /// Work queues that its user joins get the consumer too.
     #[prost(bool, tag = "8")]
     pub joins_queues: bool,
+    /// True if it was created at level 15 or later. Two older filters of one name each give a room a consumer.
+    #[prost(bool, tag = "9")]
+    pub shares_name: bool,
 }
 /// shard: a change of a consumer over a filter that has not reached all rooms. By user, name and filter.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1119,6 +1125,9 @@ pub struct UnackedRun {
     /// True if they were delivered ahead of a free handler, so that the delivery does not count if its time runs out.
     #[prost(bool, tag = "12")]
     pub prefetched: bool,
+    /// The worker of their latest delivery; 0 = not known. Known from level 15 on.
+    #[prost(fixed64, tag = "13")]
+    pub worker_id: u64,
 }
 /// The size of some state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -88,7 +88,8 @@ pub struct DeviceList {
     pub ended: ::prost::alloc::vec::Vec<EndedDevice>,
 }
 /// Limits on the entries that a room keeps: each limit that is not 0 applies. Removed entries are gone for every
-/// reader; sequences never change, and the signed roster stays complete.
+/// reader; sequences never change, and the signed roster stays complete. A work queue deletes nothing for its size
+/// or count: at these limits it refuses new messages with DISK_FULL, as under a RoomQuota.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoomRetention {
     /// Entries older than this, by log time, are removed; 0 = no limit.
@@ -97,7 +98,7 @@ pub struct RoomRetention {
     /// The oldest entries are removed while all entries are larger than this; 0 = no limit. The newest one stays.
     #[prost(uint64, tag = "2")]
     pub max_bytes: u64,
-    /// Number of the newest entries that are kept, roster events included; 0 = no limit.
+    /// Number of the newest entries that are kept, roster events included; 0 = no limit. A file counts as one.
     #[prost(uint64, tag = "3")]
     pub max_messages: u64,
 }
@@ -6378,8 +6379,8 @@ pub struct ConsumerSettings {
     /// 1,000, 20 by default.
     #[prost(uint32, tag = "2")]
     pub deliveries_max: u32,
-    /// Messages that may be with receivers at a time; 1 to 1,024, 256 by default. Those that wait for another delivery
-    /// do not count.
+    /// Messages that may be with receivers at a time; 1 to 1,024, 512 by default. One worker gets at most half of them,
+    /// rounded up. Those that wait for another delivery do not count.
     #[prost(uint32, tag = "3")]
     pub unacked_max: u32,
     /// The pause before a message is delivered again, which doubles each time up to an hour; 1 s by default.
@@ -6410,7 +6411,7 @@ pub struct SequenceRange {
 /// The state of a consumer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Consumer {
-    /// Unique among the caller's consumers of the room: 1 to 64 of a-z 0-9 . _ -, starting with a letter or digit.
+    /// Unique in the room: 1 to 64 of a-z 0-9 . _ -, starting with a letter or digit.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     /// Its settings, with the defaults filled in.
@@ -6508,7 +6509,8 @@ pub struct PutConsumerRequest {
     /// All its settings, unless `keeps_unset` is set.
     #[prost(message, optional, tag = "3")]
     pub settings: ::core::option::Option<ConsumerSettings>,
-    /// Start of a new consumer; not set: after the newest entry, or at the oldest one in a room with `until_acked`.
+    /// Start of a new consumer; not set: the oldest entry. The consumer of a forward, whose name starts with "gate-", begins
+    /// after the newest entry instead, unless the room has `until_acked`.
     #[prost(message, optional, tag = "4")]
     pub start: ::core::option::Option<StartFrom>,
     /// For an existing consumer, settings that are 0 stay unchanged.
@@ -6538,7 +6540,7 @@ pub struct PutConsumerRequest {
     /// The limit on its deliveries; not set: unchanged.
     #[prost(message, optional, tag = "12")]
     pub rate: ::core::option::Option<Rate>,
-    /// A work queue keeps the jobs that this request skips, even if the caller may purge it.
+    /// As FetchRequest.without_admin_rights. A work queue therefore keeps the jobs that this request skips.
     #[prost(bool, tag = "13")]
     pub keeps_skipped: bool,
 }
@@ -6568,6 +6570,10 @@ pub struct ListConsumersRequest {
     /// Counts the workers, which takes a round trip to the other nodes.
     #[prost(bool, tag = "3")]
     pub counts_workers: bool,
+    /// Lists only the consumer that this name means in each room, and ignores `of_all_users`. With `room`, the call fails
+    /// if the caller may not work on that consumer.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
 }
 /// The consumers: of one room all, as a user has at most 64 there; of all rooms the 100 with the most to do.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6664,6 +6670,13 @@ pub struct FetchRequest {
     /// not count, and the consumer grants no prefetch until it has delivered them again.
     #[prost(uint32, tag = "8")]
     pub prefetch: u32,
+    /// A random id that all fetches of one worker share, so that they count together towards its half of `unacked_max`.
+    /// 0 = this fetch is a worker of its own.
+    #[prost(fixed64, tag = "9")]
+    pub worker_id: u64,
+    /// The caller acts for somebody with fewer rights, so its role as an admin of the room does not count.
+    #[prost(bool, tag = "10")]
+    pub without_admin_rights: bool,
 }
 /// The delivered messages; empty if there were none in time.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6731,6 +6744,9 @@ pub struct AckRequest {
     /// The `delay_ms` of OUTCOME_NAK may be up to 7 days.
     #[prost(bool, tag = "13")]
     pub long_delays: bool,
+    /// As in FetchRequest.
+    #[prost(bool, tag = "20")]
+    pub without_admin_rights: bool,
 }
 /// Why a message failed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6890,12 +6906,13 @@ pub struct ConsumerChange {
     #[prost(message, optional, tag = "4")]
     pub rate: ::core::option::Option<Rate>,
     /// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
-    /// starting at that membership. Not set: unchanged.
+    /// starting at that membership. Each user has a separate consumer of such a name. Not set: unchanged.
     #[prost(bool, optional, tag = "5")]
     pub joins_queues: ::core::option::Option<bool>,
 }
-/// Changes the caller's consumer over a filter, and the caller's consumers of that name in the rooms that it selects.
-/// They keep their positions.
+/// Changes the caller's consumer over a filter, and the consumers of that name in the rooms that it selects, as far as the
+/// caller may. They keep their positions. An admin of the cluster also changes the filters of that name of other users. A
+/// new filter is refused if one of its rooms has a consumer of that name on which the caller may not work.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ChangeFilterRequest {
     /// The filter.
@@ -7001,6 +7018,9 @@ pub struct FindWorkRequest {
     /// Ids of rooms to leave out, because the caller refuses them.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub parked_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// As in FetchRequest. Rooms in which this worker has its share are left out.
+    #[prost(fixed64, tag = "5")]
+    pub worker_id: u64,
 }
 /// Up to 32 rooms; none if no room had work in time.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7125,13 +7145,16 @@ pub mod consumer_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Consumers: durable, named positions in a room, each of one user. Any number of the user's processes share one: a
+    /// Consumers: durable, named positions in a room, each with a unique name. Any number of processes share one: a
     /// message is delivered to one of them, and belongs to it until `ack_wait_ms` has passed. A message that is not
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
     ///
-    /// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
-    /// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
+    /// The creator of a consumer and the admins of its room may do everything with it. Users with whom it is shared may work
+    /// on it and change its settings. Others get FORBIDDEN, also if they try to create a consumer of that name.
+    ///
+    /// Several users have a consumer of one name only if these were created below feature level 15, or have `joins_queues`.
+    /// A name then means the caller's own consumer, and "USER/NAME" means that of another user.
     #[derive(Debug, Clone)]
     pub struct ConsumerServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7226,7 +7249,7 @@ pub mod consumer_service_client {
                 .insert(GrpcMethod::new("unibus.v1.ConsumerService", "PutConsumer"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the caller's consumers of a room, or of all rooms.
+        /// Returns consumers of a room, or of all rooms.
         pub async fn list_consumers(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConsumersRequest>,
@@ -7369,7 +7392,7 @@ pub mod consumer_service_server {
             tonic::Response<super::PutConsumerResponse>,
             tonic::Status,
         >;
-        /// Returns the caller's consumers of a room, or of all rooms.
+        /// Returns consumers of a room, or of all rooms.
         async fn list_consumers(
             &self,
             request: tonic::Request<super::ListConsumersRequest>,
@@ -7404,13 +7427,16 @@ pub mod consumer_service_server {
             request: tonic::Request<super::AckRequest>,
         ) -> std::result::Result<tonic::Response<super::AckResponse>, tonic::Status>;
     }
-    /// Consumers: durable, named positions in a room, each of one user. Any number of the user's processes share one: a
+    /// Consumers: durable, named positions in a room, each with a unique name. Any number of processes share one: a
     /// message is delivered to one of them, and belongs to it until `ack_wait_ms` has passed. A message that is not
     /// acknowledged by then, or is returned, is delivered again, so each message is processed at least once. This state is
     /// replicated in the log of the room's shard: any node answers, and nothing depends on a connection.
     ///
-    /// The `name` of a request may be "USER/NAME", for the consumer of another user. Admins of the room may do everything
-    /// with it except create it. Users with whom it is shared may fetch, report results and list its dead messages.
+    /// The creator of a consumer and the admins of its room may do everything with it. Users with whom it is shared may work
+    /// on it and change its settings. Others get FORBIDDEN, also if they try to create a consumer of that name.
+    ///
+    /// Several users have a consumer of one name only if these were created below feature level 15, or have `joins_queues`.
+    /// A name then means the caller's own consumer, and "USER/NAME" means that of another user.
     #[derive(Debug)]
     pub struct ConsumerServiceServer<T> {
         inner: Arc<T>,
@@ -7812,8 +7838,9 @@ pub mod work_service_client {
     /// Consumers over filters, and the reasons for what a consumer does.
     ///
     /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
-    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
-    /// FindWork for rooms, and then uses ConsumerService.Fetch and Ack on each.
+    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. If a room has a
+    /// consumer of that name already, the filter uses that one. A worker asks FindWork for rooms, and then uses
+    /// ConsumerService.Fetch and Ack on each.
     #[derive(Debug, Clone)]
     pub struct WorkServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8037,8 +8064,9 @@ pub mod work_service_server {
     /// Consumers over filters, and the reasons for what a consumer does.
     ///
     /// A consumer over a filter gives each stored room that the filter selects, and that its user may read, an ordinary
-    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. A worker asks
-    /// FindWork for rooms, and then uses ConsumerService.Fetch and Ack on each.
+    /// consumer of its name. A later room has it from its first message on, whether or not a worker runs. If a room has a
+    /// consumer of that name already, the filter uses that one. A worker asks FindWork for rooms, and then uses
+    /// ConsumerService.Fetch and Ack on each.
     #[derive(Debug)]
     pub struct WorkServiceServer<T> {
         inner: Arc<T>,
@@ -9686,12 +9714,14 @@ pub struct KeyringTerms {
     /// GetAudienceResponse.recovered_ms.
     #[prost(uint64, tag = "6")]
     pub recovered_ms: u64,
-    /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a single schedule, it is
-    /// a value of the writer's choice that begins with "schedule". A user's daily limit holds separately for those
-    /// keyrings, for those of other state, and for those of messages.
+    /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a device's delayed
+    /// messages, "delayed:" replaces its first eight bytes. In the keyring of a repeating schedule, it is a value of the
+    /// writer's choice that begins with "schedule". A user's daily limit holds separately for the keyrings of schedules,
+    /// for those of other state, and for those of messages.
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
-    /// The keyring seals the room's state (see StateService), and no messages. Later members are always given it.
+    /// The keyring seals the room's state (see StateService), and no other messages. Later members are given it, unless it
+    /// opens delayed messages of a history that the room does not share.
     #[prost(bool, tag = "8")]
     pub is_for_state: bool,
 }
@@ -15288,6 +15318,9 @@ pub struct WriteStateResponse {
     /// For a key: the time to live in its terms before this request; 0 if there was none.
     #[prost(uint64, tag = "8")]
     pub previous_ttl_ms: u64,
+    /// If the request has an id: the room's current Room.ids_reach_ms.
+    #[prost(uint64, tag = "9")]
+    pub ids_reach_ms: u64,
 }
 /// Requests an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -16295,6 +16328,68 @@ pub struct ListRoomUsageResponse {
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
 }
+/// The settings that decide which messages a room keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetentionSettings {
+    /// See RoomPolicy.retention.
+    #[prost(message, optional, tag = "1")]
+    pub retention: ::core::option::Option<RoomRetention>,
+    /// See Room.until_acked.
+    #[prost(bool, tag = "2")]
+    pub until_acked: bool,
+}
+/// Asks for the messages that a change would delete.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviewDeletionRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// Exactly one.
+    #[prost(oneof = "preview_deletion_request::Change", tags = "2, 3, 4")]
+    pub change: ::core::option::Option<preview_deletion_request::Change>,
+}
+/// Nested message and enum types in `PreviewDeletionRequest`.
+pub mod preview_deletion_request {
+    /// Exactly one.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// A purge; see PurgeRoomRequest.sequence.
+        #[prost(uint64, tag = "2")]
+        BeforeSequence(u64),
+        /// A purge; see PurgeRoomRequest.time_ms.
+        #[prost(uint64, tag = "3")]
+        BeforeTimeMs(u64),
+        /// Settings that replace the room's own.
+        #[prost(message, tag = "4")]
+        Settings(super::RetentionSettings),
+    }
+}
+/// The jobs that one consumer would lose.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnfinishedJobs {
+    /// The user whose consumer it is.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The consumer's name.
+    #[prost(string, tag = "2")]
+    pub consumer: ::prost::alloc::string::String,
+    /// Number of the deleted messages that it has not finished, dead letters included.
+    #[prost(uint64, tag = "3")]
+    pub count: u64,
+}
+/// The messages that a change would delete.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PreviewDeletionResponse {
+    /// Their number. A file counts as one; roster events and expired or erased messages do not count.
+    #[prost(uint64, tag = "1")]
+    pub messages: u64,
+    /// The consumers that have not finished some of them.
+    #[prost(message, repeated, tag = "2")]
+    pub unfinished: ::prost::alloc::vec::Vec<UnfinishedJobs>,
+    /// All messages below this sequence are among them.
+    #[prost(uint64, tag = "3")]
+    pub before_sequence: u64,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod space_service_client {
@@ -16452,6 +16547,32 @@ pub mod space_service_client {
                 .insert(GrpcMethod::new("unibus.v1.SpaceService", "ListRoomUsage"));
             self.inner.unary(req, path, codec).await
         }
+        /// Counts the stored messages that a purge or a change of settings would delete, and changes nothing. The caller must
+        /// be allowed to purge the room.
+        pub async fn preview_deletion(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PreviewDeletionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PreviewDeletionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.SpaceService/PreviewDeletion",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.SpaceService", "PreviewDeletion"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -16490,6 +16611,15 @@ pub mod space_service_server {
             request: tonic::Request<super::ListRoomUsageRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRoomUsageResponse>,
+            tonic::Status,
+        >;
+        /// Counts the stored messages that a purge or a change of settings would delete, and changes nothing. The caller must
+        /// be allowed to purge the room.
+        async fn preview_deletion(
+            &self,
+            request: tonic::Request<super::PreviewDeletionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PreviewDeletionResponse>,
             tonic::Status,
         >;
     }
@@ -16690,6 +16820,51 @@ pub mod space_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRoomUsageSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.SpaceService/PreviewDeletion" => {
+                    #[allow(non_camel_case_types)]
+                    struct PreviewDeletionSvc<T: SpaceService>(pub Arc<T>);
+                    impl<
+                        T: SpaceService,
+                    > tonic::server::UnaryService<super::PreviewDeletionRequest>
+                    for PreviewDeletionSvc<T> {
+                        type Response = super::PreviewDeletionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PreviewDeletionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as SpaceService>::preview_deletion(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PreviewDeletionSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
