@@ -159,7 +159,7 @@ fn a_fetch_waits_for_a_message_and_takes_no_more_than_fits() {
 
 async fn listed(user: &User, room: Option<&Room>, of_all_users: bool) -> (Vec<(String, String, u64)>, u32) {
     let room = room.map(|room| by_subject(&room.subject));
-    let request = ListConsumersRequest { room, of_all_users, counts_workers: false };
+    let request = ListConsumersRequest { room, of_all_users, ..ListConsumersRequest::default() };
     let ListConsumersResponse { consumers, others, .. } =
         user.service.list_consumers(&user.caller, request).await.unwrap();
     (consumers.into_iter().map(|it| (it.user, it.subject, it.undelivered)).collect(), others)

@@ -2717,6 +2717,99 @@ func (x *RequestSelector) GetReplier() []byte {
 	return nil
 }
 
+// Asks whether a room has a replier.
+type FindReplierRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The room.
+	Room          *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindReplierRequest) Reset() {
+	*x = FindReplierRequest{}
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindReplierRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindReplierRequest) ProtoMessage() {}
+
+func (x *FindReplierRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindReplierRequest.ProtoReflect.Descriptor instead.
+func (*FindReplierRequest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *FindReplierRequest) GetRoom() *RoomRef {
+	if x != nil {
+		return x.Room
+	}
+	return nil
+}
+
+// The answer to FindReplier.
+type FindReplierResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True if the room has a subscriber with RequestSelector.replier, free or busy, on the answering node or on a node
+	// that it is connected to.
+	IsServed      bool `protobuf:"varint,1,opt,name=is_served,json=isServed,proto3" json:"is_served,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindReplierResponse) Reset() {
+	*x = FindReplierResponse{}
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindReplierResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindReplierResponse) ProtoMessage() {}
+
+func (x *FindReplierResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindReplierResponse.ProtoReflect.Descriptor instead.
+func (*FindReplierResponse) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *FindReplierResponse) GetIsServed() bool {
+	if x != nil {
+		return x.IsServed
+	}
+	return false
+}
+
 // An item of a subscription.
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2735,7 +2828,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2747,7 +2840,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2760,7 +2853,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -2857,7 +2950,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2869,7 +2962,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2882,7 +2975,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -2917,7 +3010,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2929,7 +3022,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2942,7 +3035,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -2969,7 +3062,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2981,7 +3074,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2994,7 +3087,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -3031,7 +3124,7 @@ type Opening struct {
 
 func (x *Opening) Reset() {
 	*x = Opening{}
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3043,7 +3136,7 @@ func (x *Opening) String() string {
 func (*Opening) ProtoMessage() {}
 
 func (x *Opening) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3056,7 +3149,7 @@ func (x *Opening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opening.ProtoReflect.Descriptor instead.
 func (*Opening) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Opening) GetOrigin() *SubscriptionOrigin {
@@ -3090,7 +3183,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3102,7 +3195,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3115,7 +3208,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -3157,7 +3250,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3169,7 +3262,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3182,7 +3275,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -3239,7 +3332,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3251,7 +3344,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3264,7 +3357,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -3360,7 +3453,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3372,7 +3465,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3385,7 +3478,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -3447,7 +3540,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3459,7 +3552,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3472,7 +3565,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -3708,7 +3801,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"logTimesMs\"I\n" +
 	"\x0fRequestSelector\x12\x1c\n" +
 	"\trequester\x18\x01 \x01(\fR\trequester\x12\x18\n" +
-	"\areplier\x18\x02 \x01(\fR\areplier\"\xf1\x01\n" +
+	"\areplier\x18\x02 \x01(\fR\areplier\"<\n" +
+	"\x12FindReplierRequest\x12&\n" +
+	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\"2\n" +
+	"\x13FindReplierResponse\x12\x1b\n" +
+	"\tis_served\x18\x01 \x01(\bR\bisServed\"\xf1\x01\n" +
 	"\x11SubscribeResponse\x120\n" +
 	"\x05batch\x18\x01 \x01(\v2\x18.unibus.v1.DeliveryBatchH\x00R\x05batch\x122\n" +
 	"\tcaught_up\x18\x02 \x01(\v2\x13.unibus.v1.CaughtUpH\x00R\bcaughtUp\x124\n" +
@@ -3767,13 +3864,14 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\fContentMatch\x12\x1d\n" +
 	"\x19CONTENT_MATCH_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12CONTENT_MATCH_SAME\x10\x01\x12\x1b\n" +
-	"\x17CONTENT_MATCH_DIFFERENT\x10\x022\xb3\x02\n" +
+	"\x17CONTENT_MATCH_DIFFERENT\x10\x022\x81\x03\n" +
 	"\x0eMessageService\x12@\n" +
 	"\aPublish\x12\x19.unibus.v1.PublishRequest\x1a\x1a.unibus.v1.PublishResponse\x12J\n" +
 	"\rPublishStream\x12\x19.unibus.v1.PublishRequest\x1a\x1a.unibus.v1.PublishResponse(\x010\x01\x12H\n" +
 	"\tSubscribe\x12\x1b.unibus.v1.SubscribeRequest\x1a\x1c.unibus.v1.SubscribeResponse0\x01\x12I\n" +
 	"\n" +
-	"FetchRange\x12\x1c.unibus.v1.FetchRangeRequest\x1a\x1d.unibus.v1.FetchRangeResponseB-\n" +
+	"FetchRange\x12\x1c.unibus.v1.FetchRangeRequest\x1a\x1d.unibus.v1.FetchRangeResponse\x12L\n" +
+	"\vFindReplier\x12\x1d.unibus.v1.FindReplierRequest\x1a\x1e.unibus.v1.FindReplierResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -3789,53 +3887,55 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_unibus_v1_message_proto_goTypes = []any{
-	(ContentMatch)(0),          // 0: unibus.v1.ContentMatch
-	(UploadChange_Action)(0),   // 1: unibus.v1.UploadChange.Action
-	(*Header)(nil),             // 2: unibus.v1.Header
-	(*OutgoingMessage)(nil),    // 3: unibus.v1.OutgoingMessage
-	(*Upload)(nil),             // 4: unibus.v1.Upload
-	(*UploadChange)(nil),       // 5: unibus.v1.UploadChange
-	(*MessageId)(nil),          // 6: unibus.v1.MessageId
-	(*ContentDigest)(nil),      // 7: unibus.v1.ContentDigest
-	(*FoundId)(nil),            // 8: unibus.v1.FoundId
-	(*Blob)(nil),               // 9: unibus.v1.Blob
-	(*PartRun)(nil),            // 10: unibus.v1.PartRun
-	(*SealedBody)(nil),         // 11: unibus.v1.SealedBody
-	(*RunPlace)(nil),           // 12: unibus.v1.RunPlace
-	(*Run)(nil),                // 13: unibus.v1.Run
-	(*SealedContent)(nil),      // 14: unibus.v1.SealedContent
-	(*PublishRequest)(nil),     // 15: unibus.v1.PublishRequest
-	(*PublishOutcome)(nil),     // 16: unibus.v1.PublishOutcome
-	(*Stored)(nil),             // 17: unibus.v1.Stored
-	(*Accepted)(nil),           // 18: unibus.v1.Accepted
-	(*Reject)(nil),             // 19: unibus.v1.Reject
-	(*PublishResponse)(nil),    // 20: unibus.v1.PublishResponse
-	(*Failure)(nil),            // 21: unibus.v1.Failure
-	(*Delivery)(nil),           // 22: unibus.v1.Delivery
-	(*StoredMessage)(nil),      // 23: unibus.v1.StoredMessage
-	(*Position)(nil),           // 24: unibus.v1.Position
-	(*RoomPosition)(nil),       // 25: unibus.v1.RoomPosition
-	(*StartFrom)(nil),          // 26: unibus.v1.StartFrom
-	(*Latest)(nil),             // 27: unibus.v1.Latest
-	(*Earliest)(nil),           // 28: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),   // 29: unibus.v1.SubscribeRequest
-	(*SubscriptionOrigin)(nil), // 30: unibus.v1.SubscriptionOrigin
-	(*RequestSelector)(nil),    // 31: unibus.v1.RequestSelector
-	(*SubscribeResponse)(nil),  // 32: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),      // 33: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),           // 34: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),          // 35: unibus.v1.Heartbeat
-	(*Opening)(nil),            // 36: unibus.v1.Opening
-	(*Restore)(nil),            // 37: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),  // 38: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),        // 39: unibus.v1.PageRequest
-	(*PageExtent)(nil),         // 40: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil), // 41: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),        // 42: unibus.v1.RosterEntry
-	(*RoomRef)(nil),            // 43: unibus.v1.RoomRef
-	(*Room)(nil),               // 44: unibus.v1.Room
+	(ContentMatch)(0),           // 0: unibus.v1.ContentMatch
+	(UploadChange_Action)(0),    // 1: unibus.v1.UploadChange.Action
+	(*Header)(nil),              // 2: unibus.v1.Header
+	(*OutgoingMessage)(nil),     // 3: unibus.v1.OutgoingMessage
+	(*Upload)(nil),              // 4: unibus.v1.Upload
+	(*UploadChange)(nil),        // 5: unibus.v1.UploadChange
+	(*MessageId)(nil),           // 6: unibus.v1.MessageId
+	(*ContentDigest)(nil),       // 7: unibus.v1.ContentDigest
+	(*FoundId)(nil),             // 8: unibus.v1.FoundId
+	(*Blob)(nil),                // 9: unibus.v1.Blob
+	(*PartRun)(nil),             // 10: unibus.v1.PartRun
+	(*SealedBody)(nil),          // 11: unibus.v1.SealedBody
+	(*RunPlace)(nil),            // 12: unibus.v1.RunPlace
+	(*Run)(nil),                 // 13: unibus.v1.Run
+	(*SealedContent)(nil),       // 14: unibus.v1.SealedContent
+	(*PublishRequest)(nil),      // 15: unibus.v1.PublishRequest
+	(*PublishOutcome)(nil),      // 16: unibus.v1.PublishOutcome
+	(*Stored)(nil),              // 17: unibus.v1.Stored
+	(*Accepted)(nil),            // 18: unibus.v1.Accepted
+	(*Reject)(nil),              // 19: unibus.v1.Reject
+	(*PublishResponse)(nil),     // 20: unibus.v1.PublishResponse
+	(*Failure)(nil),             // 21: unibus.v1.Failure
+	(*Delivery)(nil),            // 22: unibus.v1.Delivery
+	(*StoredMessage)(nil),       // 23: unibus.v1.StoredMessage
+	(*Position)(nil),            // 24: unibus.v1.Position
+	(*RoomPosition)(nil),        // 25: unibus.v1.RoomPosition
+	(*StartFrom)(nil),           // 26: unibus.v1.StartFrom
+	(*Latest)(nil),              // 27: unibus.v1.Latest
+	(*Earliest)(nil),            // 28: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),    // 29: unibus.v1.SubscribeRequest
+	(*SubscriptionOrigin)(nil),  // 30: unibus.v1.SubscriptionOrigin
+	(*RequestSelector)(nil),     // 31: unibus.v1.RequestSelector
+	(*FindReplierRequest)(nil),  // 32: unibus.v1.FindReplierRequest
+	(*FindReplierResponse)(nil), // 33: unibus.v1.FindReplierResponse
+	(*SubscribeResponse)(nil),   // 34: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),       // 35: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),            // 36: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),           // 37: unibus.v1.Heartbeat
+	(*Opening)(nil),             // 38: unibus.v1.Opening
+	(*Restore)(nil),             // 39: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),   // 40: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),         // 41: unibus.v1.PageRequest
+	(*PageExtent)(nil),          // 42: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil),  // 43: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),         // 44: unibus.v1.RosterEntry
+	(*RoomRef)(nil),             // 45: unibus.v1.RoomRef
+	(*Room)(nil),                // 46: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
@@ -3861,7 +3961,7 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	21, // 20: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
 	8,  // 21: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
 	23, // 22: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	42, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	44, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
 	23, // 24: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
 	2,  // 25: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
 	27, // 26: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
@@ -3872,37 +3972,40 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	31, // 31: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
 	30, // 32: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
 	26, // 33: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
-	33, // 34: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	34, // 35: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	35, // 36: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	33, // 37: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	22, // 38: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	25, // 39: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	37, // 40: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	36, // 41: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
-	30, // 42: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
-	25, // 43: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
-	25, // 44: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	43, // 45: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	39, // 46: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	26, // 47: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	24, // 48: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	44, // 49: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	22, // 50: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	40, // 51: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	15, // 52: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	15, // 53: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	29, // 54: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	38, // 55: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	20, // 56: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	20, // 57: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	32, // 58: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	41, // 59: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	56, // [56:60] is the sub-list for method output_type
-	52, // [52:56] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	45, // 34: unibus.v1.FindReplierRequest.room:type_name -> unibus.v1.RoomRef
+	35, // 35: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	36, // 36: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	37, // 37: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	35, // 38: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	22, // 39: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	25, // 40: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	39, // 41: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	38, // 42: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
+	30, // 43: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
+	25, // 44: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
+	25, // 45: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	45, // 46: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	41, // 47: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	26, // 48: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	24, // 49: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	46, // 50: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	22, // 51: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	42, // 52: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	15, // 53: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	15, // 54: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	29, // 55: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	40, // 56: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	32, // 57: unibus.v1.MessageService.FindReplier:input_type -> unibus.v1.FindReplierRequest
+	20, // 58: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	20, // 59: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	34, // 60: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	43, // 61: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	33, // 62: unibus.v1.MessageService.FindReplier:output_type -> unibus.v1.FindReplierResponse
+	58, // [58:63] is the sub-list for method output_type
+	53, // [53:58] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -3930,13 +4033,13 @@ func file_unibus_v1_message_proto_init() {
 		(*StartFrom_TimeMs)(nil),
 	}
 	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[30].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[32].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[37].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[39].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -3946,7 +4049,7 @@ func file_unibus_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   40,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

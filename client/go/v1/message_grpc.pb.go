@@ -23,6 +23,7 @@ const (
 	MessageService_PublishStream_FullMethodName = "/unibus.v1.MessageService/PublishStream"
 	MessageService_Subscribe_FullMethodName     = "/unibus.v1.MessageService/Subscribe"
 	MessageService_FetchRange_FullMethodName    = "/unibus.v1.MessageService/FetchRange"
+	MessageService_FindReplier_FullMethodName   = "/unibus.v1.MessageService/FindReplier"
 )
 
 // MessageServiceClient is the client API for MessageService service.
@@ -74,6 +75,8 @@ type MessageServiceClient interface {
 	// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
 	// direction.
 	FetchRange(ctx context.Context, in *FetchRangeRequest, opts ...grpc.CallOption) (*FetchRangeResponse, error)
+	// Says whether a program serves the requests of a room (see RequestHeaders). It takes the right to subscribe.
+	FindReplier(ctx context.Context, in *FindReplierRequest, opts ...grpc.CallOption) (*FindReplierResponse, error)
 }
 
 type messageServiceClient struct {
@@ -136,6 +139,16 @@ func (c *messageServiceClient) FetchRange(ctx context.Context, in *FetchRangeReq
 	return out, nil
 }
 
+func (c *messageServiceClient) FindReplier(ctx context.Context, in *FindReplierRequest, opts ...grpc.CallOption) (*FindReplierResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FindReplierResponse)
+	err := c.cc.Invoke(ctx, MessageService_FindReplier_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // MessageServiceServer is the server API for MessageService service.
 // All implementations must embed UnimplementedMessageServiceServer
 // for forward compatibility.
@@ -185,6 +198,8 @@ type MessageServiceServer interface {
 	// the sequence of each entry that another user has written. With `page`, it returns a page of messages in either
 	// direction.
 	FetchRange(context.Context, *FetchRangeRequest) (*FetchRangeResponse, error)
+	// Says whether a program serves the requests of a room (see RequestHeaders). It takes the right to subscribe.
+	FindReplier(context.Context, *FindReplierRequest) (*FindReplierResponse, error)
 	mustEmbedUnimplementedMessageServiceServer()
 }
 
@@ -206,6 +221,9 @@ func (UnimplementedMessageServiceServer) Subscribe(*SubscribeRequest, grpc.Serve
 }
 func (UnimplementedMessageServiceServer) FetchRange(context.Context, *FetchRangeRequest) (*FetchRangeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FetchRange not implemented")
+}
+func (UnimplementedMessageServiceServer) FindReplier(context.Context, *FindReplierRequest) (*FindReplierResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FindReplier not implemented")
 }
 func (UnimplementedMessageServiceServer) mustEmbedUnimplementedMessageServiceServer() {}
 func (UnimplementedMessageServiceServer) testEmbeddedByValue()                        {}
@@ -282,6 +300,24 @@ func _MessageService_FetchRange_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _MessageService_FindReplier_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FindReplierRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(MessageServiceServer).FindReplier(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: MessageService_FindReplier_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(MessageServiceServer).FindReplier(ctx, req.(*FindReplierRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // MessageService_ServiceDesc is the grpc.ServiceDesc for MessageService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -296,6 +332,10 @@ var MessageService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "FetchRange",
 			Handler:    _MessageService_FetchRange_Handler,
+		},
+		{
+			MethodName: "FindReplier",
+			Handler:    _MessageService_FindReplier_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -54,8 +54,16 @@ const (
 //  2. A replier that is full or stopping refuses with `unibus-busy`, and never works on that id. This refusal, from the
 //     addressed device and producer, lets the requester search again, with a new id.
 //  3. A stopping replier keeps refusing for at least 1.5 s after its last invitation.
-//  4. A node rejects a direct question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would
-//     receive it. If that was the question's first copy, the requester may search again too. Silence never allows that.
+//
+// A question for a replier that has ended need not cost a timeout. In an ephemeral room, the nodes report the copies that
+// have certainly reached nobody. If that holds for all copies, the requester may search again. Silence never allows that.
+//
+//  1. A node rejects a question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would receive it.
+//  2. If a node has accepted a direct question and then finds its replier gone, it returns that copy to the requester's
+//     subscription, which needs a RequestSelector. The notice has the question's device, producer and number, only the
+//     header `unibus-undelivered`, and no body. It is neither encrypted nor signed.
+//
+// MessageService.FindReplier tells a room that nobody serves from one whose repliers are busy.
 type RequestHeaders struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Asks for a free replier. The id of the request (32 digits).
@@ -80,7 +88,10 @@ type RequestHeaders struct {
 	// With `unibus-request`: the question follows an invitation. It counts only if its value is the id of the request.
 	Direct string `protobuf:"bytes,10,opt,name=direct,json=unibus-direct,proto3" json:"direct,omitempty"`
 	// The refusal of a question, direct or not, without a body. The id of the request (32 digits).
-	Busy          string `protobuf:"bytes,11,opt,name=busy,json=unibus-busy,proto3" json:"busy,omitempty"`
+	Busy string `protobuf:"bytes,11,opt,name=busy,json=unibus-busy,proto3" json:"busy,omitempty"`
+	// A node's notice that one copy of a direct question has reached nobody. It counts only if it has the requester's own
+	// device. The id of the request (32 digits).
+	Undelivered   string `protobuf:"bytes,12,opt,name=undelivered,json=unibus-undelivered,proto3" json:"undelivered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -192,11 +203,18 @@ func (x *RequestHeaders) GetBusy() string {
 	return ""
 }
 
+func (x *RequestHeaders) GetUndelivered() string {
+	if x != nil {
+		return x.Undelivered
+	}
+	return ""
+}
+
 var File_unibus_v1_request_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_request_proto_rawDesc = "" +
 	"\n" +
-	"\x17unibus/v1/request.proto\x12\tunibus.v1\"\xcd\x02\n" +
+	"\x17unibus/v1/request.proto\x12\tunibus.v1\"\xf6\x02\n" +
 	"\x0eRequestHeaders\x12\x17\n" +
 	"\x03ask\x18\x01 \x01(\tR\n" +
 	"unibus-ask\x12\x1b\n" +
@@ -210,7 +228,8 @@ const file_unibus_v1_request_proto_rawDesc = "" +
 	"\x06invite\x18\t \x01(\tR\runibus-invite\x12\x1d\n" +
 	"\x06direct\x18\n" +
 	" \x01(\tR\runibus-direct\x12\x19\n" +
-	"\x04busy\x18\v \x01(\tR\vunibus-busyB-\n" +
+	"\x04busy\x18\v \x01(\tR\vunibus-busy\x12'\n" +
+	"\vundelivered\x18\f \x01(\tR\x12unibus-undeliveredB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (

@@ -1275,7 +1275,7 @@ pub mod join_response {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EphemeralFrame {
     /// Exactly one.
-    #[prost(oneof = "ephemeral_frame::Frame", tags = "1, 2")]
+    #[prost(oneof = "ephemeral_frame::Frame", tags = "1, 2, 3")]
     pub frame: ::core::option::Option<ephemeral_frame::Frame>,
 }
 /// Nested message and enum types in `EphemeralFrame`.
@@ -1289,6 +1289,9 @@ pub mod ephemeral_frame {
         /// Confirms the InterestFrame with this version.
         #[prost(uint64, tag = "2")]
         Confirmed(u64),
+        /// Notices of direct questions that have reached nobody, only for the subscriptions of their requesters.
+        #[prost(message, tag = "3")]
+        Undelivered(super::EphemeralBatch),
     }
 }
 /// Messages of one room.
@@ -1303,6 +1306,9 @@ pub struct EphemeralBatch {
     /// Encoded entries of a unibus.v1.DeliveryBatch, each with its key and length.
     #[prost(bytes = "bytes", tag = "3")]
     pub entries: ::prost::bytes::Bytes,
+    /// True if the messages are direct questions that no other node gets. The receiver returns those that reach nobody.
+    #[prost(bool, tag = "4")]
+    pub is_only_copy: bool,
 }
 /// The ephemeral rooms that the subscribers of a node listen to; sent at least every 2 s, as a heartbeat.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1323,6 +1329,10 @@ pub struct InterestFrame {
     /// receiver. A room is added again when its repliers change.
     #[prost(message, repeated, tag = "5")]
     pub repliers: ::prost::alloc::vec::Vec<RoomRepliers>,
+    /// The rooms in `add` that have no subscriber with a replier's selector (16 bytes each). A stored room is added only
+    /// while it has one.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub unserved: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// All subscribers of a room on one node that receive direct questions (see unibus.v1.RequestSelector).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

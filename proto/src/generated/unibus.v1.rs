@@ -5491,6 +5491,21 @@ pub struct RequestSelector {
     #[prost(bytes = "bytes", tag = "2")]
     pub replier: ::prost::bytes::Bytes,
 }
+/// Asks whether a room has a replier.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindReplierRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+}
+/// The answer to FindReplier.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindReplierResponse {
+    /// True if the room has a subscriber with RequestSelector.replier, free or busy, on the answering node or on a node
+    /// that it is connected to.
+    #[prost(bool, tag = "1")]
+    pub is_served: bool,
+}
 /// An item of a subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubscribeResponse {
@@ -5906,6 +5921,31 @@ pub mod message_service_client {
                 .insert(GrpcMethod::new("unibus.v1.MessageService", "FetchRange"));
             self.inner.unary(req, path, codec).await
         }
+        /// Says whether a program serves the requests of a room (see RequestHeaders). It takes the right to subscribe.
+        pub async fn find_replier(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindReplierRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindReplierResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.MessageService/FindReplier",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.MessageService", "FindReplier"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -5965,6 +6005,14 @@ pub mod message_service_server {
             request: tonic::Request<super::FetchRangeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::FetchRangeResponse>,
+            tonic::Status,
+        >;
+        /// Says whether a program serves the requests of a room (see RequestHeaders). It takes the right to subscribe.
+        async fn find_replier(
+            &self,
+            request: tonic::Request<super::FindReplierRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindReplierResponse>,
             tonic::Status,
         >;
     }
@@ -6257,6 +6305,51 @@ pub mod message_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/unibus.v1.MessageService/FindReplier" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindReplierSvc<T: MessageService>(pub Arc<T>);
+                    impl<
+                        T: MessageService,
+                    > tonic::server::UnaryService<super::FindReplierRequest>
+                    for FindReplierSvc<T> {
+                        type Response = super::FindReplierResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindReplierRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MessageService>::find_replier(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindReplierSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -6330,8 +6423,16 @@ pub mod message_service_server {
 /// 2. A replier that is full or stopping refuses with `unibus-busy`, and never works on that id. This refusal, from the
 ///     addressed device and producer, lets the requester search again, with a new id.
 /// 3. A stopping replier keeps refusing for at least 1.5 s after its last invitation.
-/// 4. A node rejects a direct question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would
-///     receive it. If that was the question's first copy, the requester may search again too. Silence never allows that.
+///
+/// A question for a replier that has ended need not cost a timeout. In an ephemeral room, the nodes report the copies that
+/// have certainly reached nobody. If that holds for all copies, the requester may search again. Silence never allows that.
+///
+/// 1. A node rejects a question with OVERLOADED, and sends it nowhere, if it knows no subscriber that would receive it.
+/// 2. If a node has accepted a direct question and then finds its replier gone, it returns that copy to the requester's
+///     subscription, which needs a RequestSelector. The notice has the question's device, producer and number, only the
+///     header `unibus-undelivered`, and no body. It is neither encrypted nor signed.
+///
+/// MessageService.FindReplier tells a room that nobody serves from one whose repliers are busy.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestHeaders {
     /// Asks for a free replier. The id of the request (32 digits).
@@ -6368,6 +6469,10 @@ pub struct RequestHeaders {
     /// The refusal of a question, direct or not, without a body. The id of the request (32 digits).
     #[prost(string, tag = "11")]
     pub busy: ::prost::alloc::string::String,
+    /// A node's notice that one copy of a direct question has reached nobody. It counts only if it has the requester's own
+    /// device. The id of the request (32 digits).
+    #[prost(string, tag = "12")]
+    pub undelivered: ::prost::alloc::string::String,
 }
 /// Settings of the deliveries. 0 = the default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -84,3 +84,6 @@ pub const UPLOADS_LEVEL: u32 = 14;
 pub const FILE_COUNTS_LEVEL: u32 = 15;
 /// The feature level from which a work queue at its limit of size or count makes publishers wait, and deletes nothing.
 pub const FULL_QUEUES_LEVEL: u32 = 15;
+/// The feature level from which a consumer's name is unique in its room, a consumer outlasts its creator's access, and one
+/// worker gets at most half of a consumer's leases.
+pub const QUEUE_NAMES_LEVEL: u32 = 15;

@@ -135,6 +135,7 @@ impl Client {
             name: self.consumer_name(name),
             wait_ms,
             parked_room_ids,
+            worker_id: 0,
         };
         let found = self.core.find_work(&self.core.target(Target::Any), request).await?;
         Ok(found.room_ids.iter().filter_map(|id| RoomId::from_bytes(id).ok()).collect())

@@ -384,7 +384,7 @@ impl Client {
         of_all_users: bool,
     ) -> Result<v1::ListConsumersResponse, Error> {
         let request =
-            v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users, counts_workers: false };
+            v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users, ..Default::default() };
         self.core.list_consumers(&self.core.target(Target::Any), request).await
     }
 
@@ -396,8 +396,12 @@ impl Client {
         room: Option<RoomKey>,
         of_all_users: bool,
     ) -> Result<v1::ListConsumersResponse, Error> {
-        let request =
-            v1::ListConsumersRequest { room: room.as_ref().map(RoomKey::wire), of_all_users, counts_workers: true };
+        let request = v1::ListConsumersRequest {
+            room: room.as_ref().map(RoomKey::wire),
+            of_all_users,
+            counts_workers: true,
+            ..Default::default()
+        };
         self.core.list_consumers(&self.core.target(Target::Any), request).await
     }
 

@@ -148,6 +148,7 @@ fn create_filter_row(step: &mut Step<'_>, id: &FilterId, command: &FilterChange)
         paused: model.paused,
         shared_with: model.shared_with,
         joins_queues: false,
+        shares_name: false,
         rate: model.rate,
     };
     rows::put(step.rows, &id.key(), &row);

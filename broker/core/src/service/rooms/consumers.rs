@@ -206,6 +206,7 @@ impl<E: Env> Service<E> {
             rate: request.rate,
             key_header: request.key_header,
             keeps_skipped: self.must_keep_skipped_jobs(&target, request.keeps_skipped),
+            actor: target.actor.to_string(),
         };
         match self.shards().propose_and_see(target.permit.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
@@ -403,7 +404,7 @@ impl<E: Env> Service<E> {
 
     /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
-        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch } = request;
+        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch, .. } = request;
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
             let why = format!(
@@ -440,6 +441,8 @@ impl<E: Env> Service<E> {
                 confirmed,
                 takes_declined_from,
                 prefetch,
+                actor: target.actor.to_string(),
+                worker_id: Some(request.worker_id),
             };
             let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
             {
