@@ -396,7 +396,7 @@ fn every_row() {
     check("row-subject", &row::SubjectRow { room_id: ex::id(2) });
     check("row-request", &ex::request_row());
     check("row-room", &ex::room_row());
-    let member = row::MemberRow { role: 2, key_fingerprint: ex::hash(3), since_sequence: 4, revocation: 0 };
+    let member = row::MemberRow { role: 2, key_fingerprint: ex::hash(3), since_sequence: 4, ..Default::default() };
     check("row-member", &member);
     check("row-member-revocation", &row::MemberRow { revocation: 5, ..member });
     check("row-epoch-bump", &v1::EpochBump { epoch: 2, from_sequence: 7, user: "bob".into() });

@@ -272,7 +272,11 @@ impl Client {
         let entries = self.roster(chain.room, chain.height + 1).await?;
         let is_ours = |entry: &&RosterEntry| entry.event.as_ref().is_some_and(|found| found.payload == event.payload);
         let Some(entry) = entries.iter().find(is_ours) else { return Ok(None) };
-        Ok(Some(v1::AppendRosterResponse { sequence: entry.sequence, room: Some(self.room(chain.room).await?) }))
+        Ok(Some(v1::AppendRosterResponse {
+            sequence: entry.sequence,
+            room: Some(self.room(chain.room).await?),
+            closed_messages: 0,
+        }))
     }
 
     #[compiled_once]

@@ -46,7 +46,12 @@ pub fn commands() -> Vec<Command> {
             }),
             ..Default::default()
         }),
-        Command::WrapsAdd(log::WrapsAdd { room_id: id(2), giver: Some(device()), wraps: vec![wrap()] }),
+        Command::WrapsAdd(log::WrapsAdd {
+            room_id: id(2),
+            giver: Some(device()),
+            wraps: vec![wrap()],
+            ..Default::default()
+        }),
     ]
 }
 

@@ -137,7 +137,13 @@ impl Keyrings {
             for part in keyrings.chunks((WRAPS_PER_REQUEST_MAX / readers.len().max(1)).max(1)) {
                 let pairs = part.iter().flat_map(|keyring| readers.iter().map(move |reader| (keyring, reader)));
                 let wraps = pairs.filter_map(|(keyring, reader)| wrapper.wrap(keyring, reader)).collect();
-                self.client.add_wraps(AddWrapsRequest { room: Some(RoomKey::from(cursor.room).wire()), wraps }).await?;
+                self.client
+                    .add_wraps(AddWrapsRequest {
+                        room: Some(RoomKey::from(cursor.room).wire()),
+                        wraps,
+                        ..Default::default()
+                    })
+                    .await?;
             }
         }
         Ok(given)
@@ -217,7 +223,7 @@ impl Keyrings {
                 }
                 for part in wraps.chunks(WRAPS_PER_REQUEST_MAX) {
                     let room = Some(RoomKey::from(room).wire());
-                    self.client.add_wraps(AddWrapsRequest { room, wraps: part.to_vec() }).await?;
+                    self.client.add_wraps(AddWrapsRequest { room, wraps: part.to_vec(), ..Default::default() }).await?;
                 }
             }
         }

@@ -186,7 +186,7 @@ fn put_member(
         role: role.into(),
         key_fingerprint: fingerprint.to_vec().into(),
         since_sequence: since.0,
-        revocation: 0,
+        ..MemberRow::default()
     };
     rows::put(step.rows, &Key::Member(room, user.as_str()), &row);
     step.events.push(Event::MemberChanged { room, user, role: Some(role) });

@@ -249,8 +249,12 @@ fn a_guest_writes_under_a_keyring_of_their_own_and_gets_no_keys() {
     assert_eq!(scene.gus_says("second", by_letters), "FORBIDDEN", "no member could read it");
 
     let alices = scene.put();
-    let for_gus =
-        |giver| WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver, wraps: vec![wrap(alices, &gus, "mine")] };
+    let for_gus = |giver| WrapsAdd {
+        room_id: room_id(ROOM).to_bytes(),
+        giver,
+        wraps: vec![wrap(alices, &gus, "mine")],
+        ..Default::default()
+    };
     assert_eq!(scene.log.refused(Command::WrapsAdd(for_gus(name(&gus)))).code, "ROOM_NOT_FOUND");
     scene.log.answer(Command::WrapsAdd(for_gus(name(&scene.alice))));
     assert_eq!(scene.wraps(alices, gus.device()), Some(Vec::new()));
@@ -288,6 +292,7 @@ fn a_giver_replaces_only_its_own_wraps_and_gives_only_to_members() {
             room_id: room_id(ROOM).to_bytes(),
             giver: name(&scene.bob),
             wraps,
+            ..Default::default()
         }));
     }
 
@@ -295,7 +300,7 @@ fn a_giver_replaces_only_its_own_wraps_and_gives_only_to_members() {
     found.sort();
     assert_eq!(found, ["good", "more garbage"]);
     assert_eq!(scene.wraps(id, mallory.device()), Some(vec![]));
-    let add = WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver: name(&mallory), wraps: vec![] };
+    let add = WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver: name(&mallory), ..Default::default() };
     assert_eq!(scene.log.refused(Command::WrapsAdd(add)).code, "ROOM_NOT_FOUND");
 }
 
@@ -579,7 +584,12 @@ fn a_new_member_keeps_the_wraps_that_are_due_until_her_device_has_its_own() {
         let (mut scene, id) = invited_with_wrap(ENDED_INVITATIONS_LEVEL, share_history);
         let give = |giver: &Person| {
             let wraps = vec![wrap(id, &carol, "own")];
-            Command::WrapsAdd(WrapsAdd { room_id: room_id(ROOM).to_bytes(), giver: name(giver), wraps })
+            Command::WrapsAdd(WrapsAdd {
+                room_id: room_id(ROOM).to_bytes(),
+                giver: name(giver),
+                wraps,
+                ..Default::default()
+            })
         };
 
         scene.log.add_member(&scene.alice, ROOM, &carol, RoomRole::Member);

@@ -126,7 +126,7 @@ impl<E: Env> Service<E> {
         let mut wraps = request.wraps;
         self.drop_wraps_for_unknown_devices(&permit, &mut wraps).await?;
         let giver = Some(DeviceName { user: user.to_string(), device_id: device.to_bytes() });
-        let add = WrapsAdd { room_id: permit.room.to_bytes(), giver, wraps };
+        let add = WrapsAdd { room_id: permit.room.to_bytes(), giver, wraps, all_history_for: request.all_history_for };
         self.shards().propose(permit.shard, Command::WrapsAdd(add)).await?;
         Ok(AddWrapsResponse {})
     }

@@ -216,7 +216,7 @@ impl<E: Env> Service<E> {
             self.remove_room_from_directory(room, shard).await?;
         }
         let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe_room(&permit));
-        Ok(AppendRosterResponse { sequence, room })
+        Ok(AppendRosterResponse { sequence, room, closed_messages: 0 })
     }
 
     /// Verifies a signed change of a room's members or settings before it is proposed, so that an invalid one costs no

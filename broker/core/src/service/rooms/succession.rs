@@ -87,6 +87,7 @@ impl<E: Env> Service<E> {
             has_earlier_key: member.is_some_and(|member| member.key_fingerprint != key[..]),
             is_encrypted: permit.row.policy.is_some_and(|policy| policy.encrypt),
             other_admins: admins.iter().filter(|admin| *admin != user).map(Handle::to_string).collect(),
+            has_closed_history: false,
             schedules: schedules.len() as u64,
             suspended: schedules.iter().filter(|entry| !entry.suspended.is_empty()).count() as u64,
             schedule_names: schedules.into_iter().take(SCHEDULE_NAMES_MAX).map(|entry| entry.name).collect(),
