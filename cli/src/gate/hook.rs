@@ -15,7 +15,7 @@ use serde::Deserialize;
 use serde_json::json;
 use unibus_client::{Message, in_same_trace};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::limits::{BODY_BYTES_MAX, FILE_PART_BYTES};
+use unibus_proto::limits::BODY_BYTES_MAX;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Header, RoomRetention};
 
@@ -408,13 +408,11 @@ async fn store_delivery(gate: &Gate, delivery: Delivery) -> Result<Published, Fa
 /// Fails if a file of `bytes` bytes is too large for the room's retention limits, which would delete its first parts
 /// while the last ones are stored.
 fn check_file_fits_retention(bytes: u64, retention: RoomRetention) -> Result<(), Failure> {
-    let entries = bytes.div_ceil(FILE_PART_BYTES as u64) + 1;
-    let RoomRetention { max_messages, max_bytes, .. } = retention;
     // Encryption and the parts' records add less than a sixteenth.
-    if !(1..entries).contains(&max_messages) && !(1..bytes + bytes / 16).contains(&max_bytes) {
+    if !(1..bytes + bytes / 16).contains(&retention.max_bytes) {
         return Ok(());
     }
-    let message = format!("the room's retention keeps less than this file, which takes {entries} messages");
+    let message = format!("the room's retention keeps less than this file: at most {} bytes", retention.max_bytes);
     Err(Failure::of_code(ErrorCode::Invalid, message).remedy("raise the limit with `unibusctl room update`"))
 }
 
@@ -432,7 +430,7 @@ mod tests {
             check_file_fits_retention(3 << 20, RoomRetention { max_messages, max_bytes, ..RoomRetention::default() })
                 .is_ok()
         };
-        assert_eq!([fits(0, 0), fits(13, 4 << 20), fits(12, 0), fits(0, 3 << 20)], [true, true, false, false]);
+        assert_eq!([fits(0, 0), fits(13, 4 << 20), fits(1, 0), fits(0, 3 << 20)], [true, true, true, false]);
     }
 
     const NOW_MS: u64 = 1_577_836_800_000;

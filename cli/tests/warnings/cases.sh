@@ -220,7 +220,6 @@ shared_consumers() {
   q room create "$room.a.b" --plaintext
   warns NO_MATCHING_ROOM 'u consumer put "$room.none.>" $mode'
   warns FILTERS_OVERLAP 'u consumer remove "$room.>" w' 'q consumer put "$room.>" w; q consumer put "$room.a.>" w'
-  warns QUEUE_DROPS_JOBS 'u room create $room.$mode --plaintext --retain work --retain-messages 10'
 }
 
 shared_workers() {

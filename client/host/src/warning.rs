@@ -101,8 +101,6 @@ warnings! {
         /// Processes of a supervised command did not end in time, and were killed.
         CommandKilled = "COMMAND_KILLED";
 
-        /// A work queue has a limit of size or count, at which it deletes unfinished jobs.
-        QueueDropsJobs = "QUEUE_DROPS_JOBS";
         /// The filter of a consumer matches no room yet.
         NoMatchingRoom = "NO_MATCHING_ROOM";
         /// The removal of a consumer has reached more or fewer rooms than expected, because its filters overlap.

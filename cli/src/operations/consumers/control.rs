@@ -4,6 +4,7 @@ use unibus_client::{Client, ConsumerUpdate, MessageRef, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::preview_deletion_request::Change as Deletion;
 use unibus_proto::v1::{FilterConsumer, RoomRole};
 
 use super::{
@@ -15,12 +16,19 @@ use crate::base::exit::Result;
 use crate::base::output::count;
 use crate::base::warning::WarningCode;
 use crate::operations::place::{self, Place};
+use crate::operations::rooms::impact::preview_if_allowed;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
 /// Moves the read position of the selected consumers to `to`, so that delivery continues from there. `each` gets the
-/// result for each room.
-pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each: OnRoomChanged<'_>) -> Result<()> {
+/// result for each room. Asks first if work queues would delete unfinished jobs, and otherwise asks `question`, if given.
+pub async fn reset(
+    cx: &Context,
+    selection: &ConsumerSelection,
+    to: Place,
+    question: Option<&str>,
+    each: OnRoomChanged<'_>,
+) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     let is_one = rooms.as_subject().is_some();
     let to = match to {
@@ -33,7 +41,22 @@ pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each:
         Place::Message(message) => Start::Sequence(Sequence(resolve_sequences(client, rooms, &[message]).await?[0])),
         Place::Time(moment) => Start::TimeMs(place::time_ms(cx, "--to", moment).await?),
     };
-    for subject in &subjects_with(client, rooms, name).await? {
+    let subjects = subjects_with(client, rooms, name).await?;
+    let mut targets = Vec::new();
+    let mut lost = 0;
+    for subject in &subjects {
+        let skip = preview_skip(client, subject, name, to).await?;
+        lost += skip.map_or(0, |skip| skip.jobs);
+        // The jobs that arrive while the user is asked are not counted, and so must not be skipped.
+        let pinned = skip.filter(|_| to == Start::Latest).map(|skip| Start::Sequence(skip.before));
+        targets.push(pinned.unwrap_or(to));
+    }
+    match question {
+        Some(question) if lost == 0 => cx.confirm(question, name.as_str())?,
+        _ => confirm_lost_jobs(cx, rooms.as_str(), name, lost)?,
+    }
+
+    for (subject, to) in subjects.iter().zip(targets) {
         let step = format!("reset consumer {name} of {subject}");
         // The reset forgets the unacknowledged messages, which lie before the previous position.
         let acked_to = find(client, subject, name).await?.acked_to;
@@ -53,6 +76,52 @@ pub async fn reset(cx: &Context, selection: &ConsumerSelection, to: Place, each:
         cx.hint(format!("back: unibusctl consumer reset {subject} {name} --to {undo_to}{}", owner_flag(client)));
     }
     Ok(())
+}
+
+/// The unfinished jobs that a work queue loses when its consumer moves forwards.
+#[derive(Clone, Copy)]
+pub struct SkippedJobs {
+    pub jobs: u64,
+    /// The sequence before which they were counted.
+    before: Sequence,
+}
+
+/// Counts the unfinished jobs that a consumer skips if it moves to `to`. Returns `None` if the room would keep them,
+/// because it is no work queue or the caller may not purge it.
+pub async fn preview_skip(
+    client: &Client,
+    subject: &Subject,
+    name: &ConsumerName,
+    to: Start,
+) -> Result<Option<SkippedJobs>> {
+    let step = format!("count the unfinished jobs of consumer {name} of {subject}");
+    let room = client.room(subject).await.during(&step)?;
+    let deletion = match to {
+        _ if !room.until_acked => return Ok(None),
+        Start::Latest => Deletion::BeforeSequence(u64::MAX),
+        Start::Sequence(Sequence(sequence)) => Deletion::BeforeSequence(sequence),
+        Start::TimeMs(time_ms) if time_ms > client.node_time_ms().await.during(&step)? => {
+            Deletion::BeforeSequence(u64::MAX)
+        }
+        Start::TimeMs(time_ms) => Deletion::BeforeTimeMs(time_ms),
+        _ => return Ok(None),
+    };
+    let Some(preview) = preview_if_allowed(client, &room, deletion).await.during(step)? else { return Ok(None) };
+    let user = find(client, subject, name).await?.user;
+    let own = preview.unfinished.iter().find(|jobs| jobs.consumer == name.as_str() && jobs.user == user);
+    Ok(Some(SkippedJobs { jobs: own.map_or(0, |own| own.count), before: Sequence(preview.before_sequence) }))
+}
+
+/// Asks whether the work queues `rooms` may lose the `jobs` that a consumer skips, unless there are none.
+pub fn confirm_lost_jobs(cx: &Context, rooms: &str, name: &ConsumerName, jobs: u64) -> Result<()> {
+    if jobs == 0 {
+        return Ok(());
+    }
+    let consequence = format!(
+        "consumer {name} of {rooms} will skip {}, which the work queue deletes once no other consumer needs them",
+        count(jobs, "unfinished job")
+    );
+    cx.confirm_loss(&consequence, name.as_str())
 }
 
 /// If the room is a work queue, tells the user what happens to skipped jobs. Returns whether it is a work queue.

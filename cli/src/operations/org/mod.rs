@@ -5,6 +5,7 @@ mod apply;
 mod check;
 mod file;
 mod filters;
+mod harm;
 mod ignored;
 mod plan;
 mod plan_id;
@@ -153,6 +154,7 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
     plan.notes.extend(needless.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
     plan.unresolved.extend(unmet.into_iter().chain(contradictions));
     root::block_root_removals(client, &mut plan).await?;
+    let lockouts = Box::pin(harm::review_room_updates(client, &mut plan, &input.remove)).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {
         let message = format!(
@@ -165,6 +167,9 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         Remark::Warning(warning) => Some(warning.clone()),
         _ => None,
     }))?;
+    if !input.dry_run && !lockouts.is_empty() {
+        cx.confirm_loss(&lockouts.join("; "), "apply")?;
+    }
     let mut rehearsal = match input.dry_run {
         true => {
             let policy = client.status(None).await?.policy.unwrap_or_default();

@@ -5,6 +5,7 @@ use std::fmt;
 
 use clap::ValueEnum;
 use unibus_proto::id::Handle;
+use unibus_proto::v1::RetentionSettings;
 
 use super::check;
 use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, Table, User, entries, get};
@@ -12,6 +13,7 @@ use super::filters::{self, ScopedConsumer};
 use super::schedules::Schedule;
 use crate::base::summary::Remark;
 use crate::operations::rooms::describe_retention;
+use crate::operations::rooms::impact::keeps_less;
 
 /// Things that `apply` removes only when told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -317,15 +319,6 @@ impl PlanBuilder<'_> {
             return;
         }
 
-        // 0 is no bound.
-        let shrinks = |known: Option<u64>, wanted: Option<u64>| match (known.unwrap_or(0), wanted.unwrap_or(0)) {
-            (_, 0) => false,
-            (known, wanted) => known == 0 || wanted < known,
-        };
-        let drops = (is_work && !known.is_work())
-            || shrinks(known.retain_age, wanted.retain_age)
-            || shrinks(known.retain_bytes, wanted.retain_bytes)
-            || shrinks(known.retain_messages, wanted.retain_messages);
         let history = if after.share_history { ", history shared" } else { "" };
         let keys = match wanted.forward_secret {
             Some(true) => ", forward-secret",
@@ -335,12 +328,9 @@ impl PlanBuilder<'_> {
         let guests = guests.map_or("", |guests| if guests { ", guests" } else { ", no guests" });
         let result = format!("{}{history}{keys}{guests}", describe_retention(&after, is_work));
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
-        match drops {
-            true => self.plan_removal(
-                Removal::Messages,
-                format!("the earlier settings of room {subject}, because the new retention would delete messages"),
-                change,
-            ),
+        // A stricter retention comes last, so that it keeps the jobs of the consumers that the file adds.
+        match keeps_less(&known.described(), RetentionSettings { retention: after.retention, until_acked: is_work }) {
+            true => self.removals.push(change),
             false => self.plan.changes.push(change),
         }
     }
@@ -450,8 +440,7 @@ mod tests {
 
     use super::*;
 
-    const ALL: [Removal; 6] =
-        [Removal::Users, Removal::Grants, Removal::Rooms, Removal::Members, Removal::Consumers, Removal::Messages];
+    const ALL: [Removal; 5] = [Removal::Users, Removal::Grants, Removal::Rooms, Removal::Members, Removal::Consumers];
 
     /// The base point of Ed25519, which is a usable key.
     fn key() -> String {
@@ -525,7 +514,6 @@ mod tests {
         wanted.grants = Some([("bob".to_owned(), [(">".to_owned(), [GrantedRight::Publish].into())].into())].into());
         let room = table(&mut wanted.rooms).get_mut("ops.log").unwrap();
         table(&mut room.members).remove("bob");
-        room.retain_age = Some(1_000);
         room.consumers = Some([("others".to_owned(), Consumer::default())].into());
         table(&mut wanted.rooms).insert("ops.new".into(), Room::default());
         let mut present = org();

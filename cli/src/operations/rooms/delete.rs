@@ -4,12 +4,13 @@ use unibus_client::{Client, ErrorCode, MessageRef, PurgeBefore};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::preview_deletion_request::Change;
 use unibus_proto::v1::{Room, StateKind, Wipe};
 
+use super::impact::describe_deletion;
 use super::usage;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, count, thousands};
-use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
 use crate::operations::place::{self, Place};
 use crate::operations::{Context, Summary};
@@ -123,9 +124,9 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
     let step = format!("purge room {subject}");
     let (room, admins) = usage::find(client, subject).await.during(&step)?;
     let id = parse_room_id(&room, &step)?;
-    let (before, words) = match before {
-        Place::Earliest => (PurgeBefore::Sequence(Sequence(room.floor)), "nothing".into()),
-        Place::Latest => (PurgeBefore::Sequence(Sequence(room.head + 1)), "everything".into()),
+    let change = match before {
+        Place::Earliest => Change::BeforeSequence(room.floor),
+        Place::Latest => Change::BeforeSequence(room.head + 1),
         Place::Message(message) => {
             let Sequence(sequence) = client.resolve(id, message).await.during(&step)?;
             if sequence > room.head + 1 {
@@ -137,17 +138,17 @@ pub async fn purge(cx: &Context, subject: &Subject, before: Place) -> Result<Del
                 );
                 return Err(Failure::usage(message).during(step).remedy(format!("unibusctl room info {subject}")));
             }
-            (PurgeBefore::Sequence(Sequence(sequence)), format!("everything before sequence {sequence}"))
+            Change::BeforeSequence(sequence)
         }
-        Place::Time(moment) => {
-            let ms = place::time_ms(cx, "--before", moment).await?;
-            (PurgeBefore::TimeMs(ms), format!("everything before {}", rfc3339(ms)))
-        }
+        Place::Time(moment) => Change::BeforeTimeMs(place::time_ms(cx, "--before", moment).await?),
     };
+
+    let preview = client.preview_deletion(id, change).await.during(&step)?;
     let owners = admins
         .map(|admins| format!("; the room belongs to {}, and the audit log records the purge", admins.join(", ")));
-    let consequence = format!("{words} in {subject} will be deleted for every reader{}", owners.unwrap_or_default());
+    let consequence = describe_deletion(subject.as_str(), &preview) + &owners.unwrap_or_default();
     cx.confirm_loss(&consequence, subject.as_str())?;
+    let before = PurgeBefore::Sequence(Sequence(preview.before_sequence));
     let (purged, count) = unibus_client::internal::purge_and_count(client, id, before).await.during(step)?;
     let count = count.unwrap_or(purged.floor.saturating_sub(room.floor));
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Entries { room: Box::new(purged), count } })

@@ -2,6 +2,7 @@
 //! and [`delete`] removes rooms and messages.
 
 pub mod delete;
+pub mod impact;
 pub mod member;
 pub mod own_rooms;
 pub mod settings;

@@ -7,6 +7,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRetention};
 
 use super::describe_retention;
+use super::impact::Impact;
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
 use crate::operations::people::root;
@@ -117,7 +118,7 @@ impl CreatedRoom {
     pub fn summary(&self) -> Summary {
         let subject = &self.room.subject;
         let policy = self.requested.policy;
-        let mut summary = warn_of_lost_jobs(Summary::line(subject), &self.room);
+        let mut summary = Summary::line(subject);
         if policy.encrypt && self.requested.keyrings.is_none() && !self.room.keyrings {
             summary = summary.warn(WarningCode::ForwardSecretRoom.with(format!(
                 "the room is forward-secret, because not every node supports keyrings yet, so each reader needs \
@@ -189,14 +190,15 @@ pub struct UpdatedRoom {
     sequence: u64,
 }
 
-/// Changes the settings of a room.
+/// Changes the settings of a room. Asks first if that would delete stored messages or lock out members.
 pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Result<UpdatedRoom> {
     input.check()?;
     let RoomUpdate { share_history, guests, retain, .. } = input;
     let keyrings = (input.keyrings || input.forward_secret).then_some(input.keyrings);
     let client = &cx.client;
     let step = format!("update room {subject}");
-    if keyrings.is_some() && !client.room(subject).await.during(&step)?.policy.is_some_and(|policy| policy.encrypt) {
+    let room = client.room(subject).await.during(&step)?;
+    if keyrings.is_some() && !room.policy.is_some_and(|policy| policy.encrypt) {
         let message = format!("{step}: the room is plaintext and has no keys; encryption cannot be turned on later");
         return Err(Failure::of_code(ErrorCode::Invalid, message).remedy("unibusctl room create ANOTHER_SUBJECT"));
     }
@@ -212,6 +214,14 @@ pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Resul
         settings.guests = guests;
         settings
     };
+
+    // Nobody is asked about settings that the update refuses anyway.
+    let wanted = change(RoomSettings::new(room.policy.unwrap_or_default()));
+    if wanted.check(Some(&room)).is_ok()
+        && let Some(consequence) = Impact::of(client, &room, &wanted).await.during(&step)?.consequence()
+    {
+        cx.confirm_loss(&consequence, subject.as_str())?;
+    }
     let done = client.update_room_with(subject, change).await.during(step)?;
     Ok(UpdatedRoom { room: done.room.unwrap_or_default(), requested: input, sequence: done.sequence })
 }
@@ -223,9 +233,6 @@ impl UpdatedRoom {
         let subject = &room.subject;
         let kept = describe_retention(&room.policy.unwrap_or_default(), room.until_acked);
         let mut summary = Summary::line(format!("{subject}\t{kept}"));
-        if requested.retain != RetentionChange::default() {
-            summary = warn_of_lost_jobs(summary, room);
-        }
         if requested.keyrings {
             summary = summary.hint(
                 "new messages use keyrings, so a member's identity file is enough to read them; earlier messages still \
@@ -242,21 +249,6 @@ impl UpdatedRoom {
              nodes; the room's retention is now: {kept}\nnext: unibusctl room info {subject}"
         ))
     }
-}
-
-/// Adds a warning if the room is a work queue with a size or count limit. Such a limit deletes unfinished jobs, and
-/// does not make publishers wait.
-fn warn_of_lost_jobs(mut summary: Summary, room: &Room) -> Summary {
-    let retention = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
-    if room.until_acked && (retention.max_bytes > 0 || retention.max_messages > 0) {
-        summary = summary.warn(WarningCode::QueueDropsJobs.with(format!(
-            "at its limit, this work queue deletes its oldest jobs even if they are unfinished. To make \
-             publishers wait instead, run `unibusctl room update {0} --retain-bytes none --retain-messages none`, and \
-             have a cluster admin run `unibusctl policy quota {0} --room-bytes SIZE`",
-            room.subject
-        )));
-    }
-    summary
 }
 
 /// Returns `policy` with the retention limits that `retain` sets. The other limits are kept.

@@ -95,6 +95,7 @@ pub enum ConsumerCommand {
     /// Use this command for messages that always fail, or whose decryption key is lost. It also drops the dead letters
     /// before that sequence number. Unlike `consumer reset`, it never delivers a message again. A work queue (`--retain
     /// work`) then deletes the skipped messages, provided that you may purge the room and no other consumer needs them.
+    /// In that case the command says how many and asks for confirmation, so a script needs `--yes`.
     #[command(
         before_help = "Examples:\n  unibusctl consumer skip jobs.in workers --before 4711",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -112,7 +113,8 @@ pub enum ConsumerCommand {
     ///
     /// Delivery restarts at the new position, and unacknowledged messages before that position are skipped. The command
     /// prints the previous position. It also prints a command with which you can go back to the first unacknowledged
-    /// message.
+    /// message. If a work queue would delete the skipped jobs, the command says how many and asks for confirmation, so a
+    /// script needs `--yes`.
     #[command(
         before_help = "Examples:
   unibusctl consumer reset jobs.in workers --to earliest

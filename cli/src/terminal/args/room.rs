@@ -74,6 +74,9 @@ pub enum RoomCommand {
     },
     /// Changes a room's retention, history sharing, guest access and choice of keyrings or forward secrecy (room admins
     /// only)
+    ///
+    /// If the change would delete stored messages, or lock services out by forward secrecy, the command says how many and
+    /// asks for confirmation. A script then needs `--yes`.
     #[command(
         before_help = "Examples:
   unibusctl room update ops.dpkg --retain-age 7d
@@ -290,11 +293,12 @@ pub struct RetainArgs {
     /// Delete messages that are older than this, such as 90m or 7d; `none` removes the limit
     #[arg(long, value_name = "TIME", value_parser = parse::retain_age)]
     pub retain_age: Option<u64>,
-    /// Maximum size of the room, such as 512MiB; the oldest messages are deleted first. `none` removes the limit
+    /// Maximum size of the room, such as 512MiB. At this size, a work queue makes its publishers wait, and any other room
+    /// deletes its oldest messages. `none` removes the limit
     #[arg(long, value_name = "BYTES", value_parser = parse::retain_bytes)]
     pub retain_bytes: Option<u64>,
-    /// Maximum number of messages to keep; the oldest are deleted first. Each change to the room's members also counts
-    /// as one message. `none` removes the limit
+    /// Maximum number of messages; a file counts as one. At this number, a work queue makes its publishers wait. Any
+    /// other room deletes its oldest messages, and also counts each change of its members. `none` removes the limit
     #[arg(long, value_name = "COUNT", value_parser = parse::retain_messages)]
     pub retain_messages: Option<u64>,
 }

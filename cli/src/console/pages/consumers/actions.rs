@@ -125,18 +125,14 @@ pub const REWIND: Action = Action {
         OWNER,
     ],
     pin: Some(|values, room| make_position_absolute(values, "to", room)),
-    check: Some(|values| values.required("to", place::any).map(drop)),
-    confirm: Some(|values| {
-        let effect = "delivers later messages again, and skips earlier ones that are not acknowledged, which a work \
-                      queue then deletes";
-        build_confirmation_question(
-            values,
-            format!("{} restarts at {}: it {effect}", describe_consumer(values), values.get("to")),
-        )
-    }),
     ..existing_consumer_action(|cx, values| {
         Box::pin(run_in_rooms(cx, values, async move |selection, each| {
-            control::reset(cx, selection, values.required("to", place::any)?, each).await
+            let question = format!(
+                "{} restarts at {}: it delivers later messages again, and skips earlier ones that are not acknowledged",
+                describe_consumer(values),
+                values.get("to")
+            );
+            control::reset(cx, selection, values.required("to", place::any)?, Some(&question), each).await
         }))
     })
 };

@@ -8,7 +8,7 @@ use crate::base::exit::Result;
 use crate::base::output::{bytes, thousands};
 use crate::base::parse;
 use crate::base::time::{Disambiguation, exact_duration, now_ms, rfc3339};
-use crate::console::action::{Action, Effect, Field, Question, Values};
+use crate::console::action::{Action, Effect, Field, Values};
 use crate::console::page::{Page, View};
 use crate::console::ui;
 use crate::operations::place::{self, Place};
@@ -23,7 +23,7 @@ pub(super) const RETAIN_AGE: Field = Field::option("retain-age", "Maximum age").
 pub(super) const RETAIN_BYTES: Field = Field::option("retain-bytes", "Maximum size").example("512MiB");
 pub(super) const RETAIN_MESSAGES: Field = Field::option("retain-messages", "Maximum number of messages")
     .example("100000")
-    .help("Changes of members and settings count as messages.");
+    .help("A file counts as one message. Outside a work queue, so does each change of members or settings.");
 
 pub(super) const GUESTS_HELP: &str = "Users with a publish grant may write to the room, but cannot read it.";
 pub(super) const FORWARD_SECRET_HELP: &str = "The nodes keep no keys, so each reader needs a key store on disk.";
@@ -31,17 +31,10 @@ pub(super) const FORWARD_SECRET_HELP: &str = "The nodes keep no keys, so each re
 pub(super) const CHANGE_RETENTION: Action = Action {
     name: "room-retention",
     label: "Change retention",
-    help: "An empty field keeps its limit, and the word none removes a limit. The oldest messages are deleted first.",
+    help: "An empty field keeps its limit, and the word none removes a limit. At a limit of size or number, a work \
+           queue makes its publishers wait, and any other room deletes its oldest messages.",
     words: &["room", "update"],
     fields: &[SUBJECT, RETAIN.example("unchanged"), RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES],
-    check: Some(|values| parse_retention(values).map(drop)),
-    confirm: Some(|values| {
-        let name = values.get("subject").to_owned();
-        Question {
-            consequence: format!("messages of {name} beyond the new limits will be deleted for every reader"),
-            name,
-        }
-    }),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = RoomUpdate { retain: parse_retention(values)?, ..RoomUpdate::default() };
@@ -87,7 +80,7 @@ pub(super) const PURGE: Action = Action {
         Field::option("before", "Delete everything before")
             .required(true)
             .example("7d")
-            .help("A sequence number, a time such as 14:00 or 7d (7 days ago), or latest for all messages."),
+            .help("A sequence number, a past time such as 14:00 or 7d (7 days ago), or latest for all messages."),
     ],
     pin: Some(|values, room| make_position_absolute(values, "before", room)),
     effect: Effect::Destroys,

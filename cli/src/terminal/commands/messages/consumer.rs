@@ -6,7 +6,7 @@ mod explain;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use unibus_client::{Client, MessageRef};
+use unibus_client::{Client, MessageRef, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -17,7 +17,9 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, thousands};
 use crate::base::time::{format_duration, rfc3339};
 use crate::operations::Context;
-use crate::operations::consumers::control::{explain_skipped_jobs, pause, remove, reset};
+use crate::operations::consumers::control::{
+    confirm_lost_jobs, explain_skipped_jobs, pause, preview_skip, remove, reset,
+};
 use crate::operations::consumers::dead::{drop_letters, hasten, move_to, retry};
 use crate::operations::consumers::settings::{PutConsumer, put};
 use crate::operations::consumers::{
@@ -48,7 +50,7 @@ pub async fn run(args: &ConsumerArgs, global: &Global, out: Output) -> Result<()
         | ConsumerCommand::Dead(DeadLetterCommand::Retry { rooms, name, sequences }) => {
             retry(&select(rooms, name), sequences, each).await
         }
-        ConsumerCommand::Reset { rooms, name, to } => reset(cx, &select(rooms, name), *to, each).await,
+        ConsumerCommand::Reset { rooms, name, to } => reset(cx, &select(rooms, name), *to, None, each).await,
         ConsumerCommand::Skip { subject, name, before } => {
             skip_messages_before(cx, client, subject, name, *before, out).await
         }
@@ -124,6 +126,8 @@ async fn skip_messages_before(
             format!("--before: found {before}, expected at most {end}, the sequence of the room's next message");
         return Err(Failure::usage(message).during(step));
     }
+    let skipped = preview_skip(client, subject, name, Start::Sequence(Sequence(before))).await?;
+    confirm_lost_jobs(cx, subject.as_str(), name, skipped.map_or(0, |skipped| skipped.jobs))?;
     let consumer = client.skip_consumer(subject, name, Sequence(before)).await.during(step)?;
     explain_skipped_jobs(cx, subject).await;
     out.json_or_text(
