@@ -36,6 +36,52 @@ fn only_a_user_who_may_purge_deletes_jobs_by_skipping_them() {
 }
 
 #[test]
+fn a_change_that_deletes_messages_says_how_many_and_asks() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl room create harm.orders; unibusctl room create harm.queue --retain work");
+    dev.ok("for room in harm.orders harm.queue; do
+            unibusctl consumer put $room w; seq 5 | unibusctl pub $room --lines; done");
+    dev.ok("unibusctl consume harm.orders w --count 2; sleep 1.1");
+
+    for (command, words) in [
+        ("room update harm.orders --retain-age 1s", "5 messages of harm.orders will be deleted"),
+        ("room update harm.orders --retain-messages 2", "4 messages of harm.orders will be deleted"),
+        ("room update harm.orders --retain work", "2 messages of harm.orders will be deleted"),
+        ("room purge harm.orders --before latest", "(not finished: 3 by consumer w)"),
+        ("room update harm.queue --retain all --retain-bytes 1", "5 messages of harm.queue"),
+        ("consumer reset harm.queue w --to latest", "will skip 5 unfinished jobs"),
+        ("consumer skip harm.queue w --before 3", "will skip 2 unfinished jobs"),
+    ] {
+        let said = dev.fails(&format!("unibusctl {command}"), &[2]);
+        assert!(said.contains(words) && said.contains("--yes"), "{command}: {said}");
+    }
+    let said = dev.ok("echo \"rooms.'harm.orders'.retain_age = '1s'\" | unibusctl apply - 2>&1");
+    assert!(said.contains("5 messages of harm.orders") && said.contains("--remove messages"), "{said}");
+    let said = dev.fails("unibusctl room purge harm.orders --before 2100-01-01T00:00:00Z --yes", &[1]);
+    assert!(said.contains("in the future") && said.contains("`latest`"), "{said}");
+
+    dev.ok("unibusctl room update harm.orders --retain-age 1d; unibusctl consumer reset harm.orders w --to latest");
+    for room in ["harm.orders", "harm.queue"] {
+        assert_eq!(dev.read(room).lines().count(), 5);
+    }
+}
+
+#[test]
+fn a_switch_to_forward_secrecy_names_the_services_and_asks() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl service new harm-worker --new-room harm.letters");
+
+    for switch in [
+        "unibusctl room update harm.letters --forward-secret",
+        "echo \"rooms.'harm.letters'.forward_secret = true\" | unibusctl apply -",
+    ] {
+        let said = dev.fails(switch, &[2]);
+        assert!(said.contains("1 member may be locked out of harm.letters (harm-worker)"), "{said}");
+    }
+    dev.ok("unibusctl room update harm.letters --forward-secret --yes");
+}
+
+#[test]
 fn a_local_time_in_an_unknown_zone_is_refused() {
     let dev = Dev::shared();
     dev.ok("unibusctl room create harm.log; unibusctl pub harm.log kept");

@@ -44,9 +44,8 @@ fn a_cluster_becomes_what_a_file_says() {
 
     let more = dev.ok("sed '/retain_work/s/true/false/' wanted.toml > more.toml && unibusctl apply more.toml");
     assert_eq!(more, "~ room ops.log: 7d\n");
-    assert_eq!(dev.ok("unibusctl apply wanted.toml"), "", "finished messages would go");
-    let fewer = dev.ok("unibusctl room update ops.log --retain work");
-    assert_eq!(fewer, "ops.log\tuntil acknowledged, 7d\n");
+    let fewer = dev.ok("unibusctl apply wanted.toml");
+    assert_eq!(fewer, "~ room ops.log: until acknowledged, 7d\n", "the room has no finished message to lose");
 
     for (change, code, words) in [
         ("s/bob = \"member\"/eve = \"member\"/", 1, "user eve"),

@@ -34,9 +34,25 @@ fn a_work_queue_with_a_quota_is_a_bounded_queue() {
          unibusctl room info jobs | grep -q 'the room is full' && unibusctl consume jobs work --count 40 --lines && wait $!",
     );
     assert_eq!(worked, dev.ok("seq 40"));
+}
 
-    let said = dev.fails("unibusctl room update jobs --retain-messages 10", &[0]);
-    assert!(said.contains("deletes its oldest jobs even if they are unfinished"), "{said}");
+#[test]
+fn a_work_queue_at_its_limit_makes_publishers_wait_and_deletes_nothing() {
+    let dev = Dev::single();
+    for (room, limit) in [("counted", "--retain-messages 10"), ("sized", "--retain-bytes 4KiB")] {
+        dev.ok(&format!("unibusctl room create {room} --retain work && unibusctl consumer put {room} work"));
+        dev.ok(&format!("seq 30 | unibusctl pub {room} --lines && unibusctl room update {room} {limit}"));
+
+        let worked = dev.ok(&format!(
+            "seq 31 45 | unibusctl --timeout 5m pub {room} --lines >/dev/null 2>{room}.log &
+             until grep -q 'waiting: room {room} has no space left' {room}.log; do kill -0 $! || exit; sleep 0.1; done
+             unibusctl consume {room} work --count 45 --lines && wait $!"
+        ));
+        assert_eq!(worked, dev.ok("seq 45"));
+    }
+
+    dev.ok("head -c 4M /dev/urandom >file && unibusctl blob put counted file");
+    dev.ok("unibusctl consume counted work --count 1 --raw | cmp -n 4M - file");
 }
 
 #[test]

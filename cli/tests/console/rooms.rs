@@ -95,8 +95,11 @@ fn rooms_are_created_changed_and_removed() {
     assert_eq!(roles(), "alice\tadmin\n");
 
     let settings = "rooms/team.notes/settings";
-    let changed = console.act_and_confirm(settings, "room-retention", &[("retain-bytes", "1GiB")], "team.notes");
+    let changed = console.act(settings, "room-retention", &[("retain-bytes", "1GiB")]);
     assert!(changed.contains("<dd>7d</dd>") && changed.contains("<dd>1.0 GiB</dd>"), "{changed}");
+    node.ok("pub team.notes last");
+    let question = console.submit(&console.form(settings, "room-retention"), &[("retain-messages", "1")]).expect(200);
+    assert!(question.contains("of team.notes will be deleted"), "{question}");
     console.act(settings, "room-access", &[("share-history", "false")]);
     assert_eq!(policy()["share_history"], false);
     console.act_and_confirm(settings, "room-purge", &[("before", "latest")], "team.notes");

@@ -681,7 +681,7 @@ fn a_file_that_can_never_fit_is_too_large() {
     let node = Node::start();
     node.ok("room create limited");
     node.ok("policy quota limited --room-bytes 2KiB");
-    node.ok("room create short --retain-messages 1");
+    node.ok("room create short --retain-bytes 2");
     let gate = Gate::start(&node, "");
 
     let refusal = gate.send("PUT", "/rooms/limited/files/x", &[], b"abc").json(413);

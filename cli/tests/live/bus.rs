@@ -226,7 +226,7 @@ fn a_file_comes_back_as_it_was_stored() {
 #[test]
 fn an_upload_that_has_consumed_its_source_forbids_a_retry() {
     with_bus(async |node, bus| {
-        node.ok("room create team.files --retain-messages 1");
+        node.ok("room create team.files --retain-bytes 2");
         let error = bus.put_file("team.files", "a.txt", &b"content"[..]).await.unwrap_err();
         assert_eq!(error.code, ErrorCode::QuotaExceeded);
         assert_eq!(error.remedy(), Some("open the source again, and pass the new one"));

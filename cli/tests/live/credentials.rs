@@ -82,7 +82,7 @@ fn a_service_without_a_disk_is_told_about_forward_secret_rooms() {
     node.ok("room create team.letters --forward-secret && u room create rpc.echo --ephemeral");
     fails(&node, "u service new billing --room team.letters --room rpc.echo", 0, "team.letters is forward-secret");
 
-    let switch = "u request rpc.echo one && u room update rpc.echo --forward-secret";
+    let switch = "u request rpc.echo one && u room update rpc.echo --forward-secret --yes";
     let script = format!("svc reply rpc.echo -- cat & {switch} && ! u request rpc.echo two --timeout 3s && wait $!");
     fails(&node, &script, 1, "UNIBUS_KEY_STORE");
 }

@@ -10,7 +10,7 @@ use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use crate::coverage::api;
-use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of, file_parts};
+use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -183,12 +183,10 @@ impl World {
         let sent = Sent { file_bytes: Some(bytes), ..self.compose(user, place) };
         let began = sent.began;
         let room = self.model.room(place);
-        let fits = match room.keeping {
-            // A message between the parts could push them out.
-            Keeping::Entries(_) if room.has_pending() => return Ok(false),
-            Keeping::Entries(count) => file_parts(bytes) < count,
-            _ => true,
-        };
+        // Messages between the parts could push them out.
+        if matches!(room.keeping, Keeping::Entries(_)) && room.has_pending() {
+            return Ok(false);
+        }
         let content = file_content(sent.number, bytes);
         let name = sent.number.to_string();
         let answer = Box::pin(api!(bus.put_file(place.name(), &name, &content[..]))).await.map(|file| file.sequence.0);
@@ -198,7 +196,7 @@ impl World {
         }
         let Err(error) = answer else { return Ok(true) };
         let is_over_quota = error.has(Reason::RoomFull) || error.code == ErrorCode::QuotaExceeded;
-        let fits = fits && !(is_over_quota && self.model.quotas.contains_key(&place));
+        let fits = !(is_over_quota && self.model.quotas.contains_key(&place));
         self.judge(place, fits && self.model.may_publish(user, place), began, error).await
     }
 

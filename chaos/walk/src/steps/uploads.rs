@@ -23,7 +23,7 @@ impl World {
         }
         self.site.await_calm().await?;
         let bus = self.bus(user);
-        let subject = self.own_room(user, settings(Protection::Encrypted, Keeping::Entries(3)).private(true)).await?;
+        let subject = self.own_room(user, settings(Protection::Encrypted, Keeping::Entries(2)).private(true)).await?;
         let room = subject.as_str();
         let good = Box::pin(bus.put_file(room, "good", &b"good"[..])).await?;
         let size = bus.room(room).await?.size_bytes;

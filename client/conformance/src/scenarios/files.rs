@@ -103,17 +103,15 @@ pub async fn files_at_limit(sdk: &Sdk<'_>) -> Checked {
     let driver = sdk.connect(sdk.service).await?;
     let path = sdk.dir.join("upload");
 
-    // The message that names a file counts towards both limits. A refused file pushes nothing out.
+    // A file counts as one message, however many parts it has.
     let counted = sdk.subject("counted");
-    sdk.ctl(&format!("room create {counted} --retain-messages 3")).await?;
+    sdk.ctl(&format!("room create {counted} --retain-messages 2")).await?;
     let kept = put(sdk, &driver, &counted, 2 * PART).await?;
-    fs::write(&path, noise(3 * PART))?;
-    driver
-        .refuses(json!({ "op": "put_file", "room": counted, "name": NAME, "path": path }), &["QUOTA_EXCEEDED"])
-        .await?;
+    let newer = put(sdk, &driver, &counted, 3 * PART).await?;
     get(sdk, &driver, &kept).await?;
+    get(sdk, &driver, &newer).await?;
 
-    // Only the long name takes the second file over the limit.
+    // Only the long name takes the second file over the limit. A refused file pushes nothing out.
     let sized = sdk.subject("sized");
     sdk.ctl(&format!("room create {sized} --retain-bytes {}", 2 * PART + 4_000)).await?;
     let kept = put(sdk, &driver, &sized, 2 * PART).await?;

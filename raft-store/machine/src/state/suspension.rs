@@ -6,14 +6,14 @@
 use bytes::Bytes;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ENTRY_BYTES_TARGET;
-use unibus_proto::row::{RoomRow, RoomStateRow, StateSize};
-use unibus_proto::v1::{Quotas, StateEntry, StateKind};
+use unibus_proto::row::{GroupRow, RoomRow, RoomStateRow, StateSize};
+use unibus_proto::v1::{Quotas, RoomPolicy, StateEntry, StateKind};
 
 use super::{RoomState, due, entry_key, keyring_of, schedule};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::level::SUCCESSION_LEVEL;
-use crate::room::{access, closing};
+use crate::room::{access, closing, retention};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -37,7 +37,11 @@ pub(super) fn suspension_reason(
     let user = &entry.user;
     let access = access::rights_in_room(rows, id, room, user);
     let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
-    let quota = quotas.and_then(|quotas| quotas.limit(&room.subject, room.policy));
+    // The limit at which a queue's publishers wait does not hold back schedules, so it does not replace the quota.
+    let level = rows::get::<GroupRow>(rows, &Key::Group).map_or(0, |group| group.feature_level);
+    let policy =
+        room.policy.map(|policy| RoomPolicy { retention: Some(retention::deleting_limits(room, level)), ..policy });
+    let quota = quotas.and_then(|quotas| quotas.limit(&room.subject, policy));
     if closing::is_closed(room) {
         Some("the room was removed".into())
     } else if !access.may_write_state(room) {

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use unibus_machine::Limits;
+use unibus_machine::level::FILE_COUNTS_LEVEL;
 use unibus_proto::limits::{REMOVED_ROOM_LIFETIME, RESUMABLE_UPLOAD_IDLE_MAX, UPLOAD_IDLE_MAX};
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{MessageErase, PublishGroup, RoomForget, RoomPurge, UploadChange};
+use unibus_proto::log::{FeatureLevel, MessageErase, PublishGroup, RoomForget, RoomPurge, UploadChange};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::upload_change::Action;
@@ -320,4 +321,71 @@ fn a_resumable_upload_may_be_silent_for_days() {
     assert_eq!(entries(&log), [part].into());
     log.pass(1);
     assert_eq!(entries(&log), BTreeSet::new());
+}
+
+/// Limits the room to `max_messages`, which takes one sequence.
+pub fn limit_count(log: &mut Log, max_messages: u64) {
+    log.roster(&Person::new("alice"), ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        let retention = Some(RoomRetention { max_messages, ..Default::default() });
+        event.policy = Some(RoomPolicy { retention, ..PLAIN });
+    });
+}
+
+#[test]
+fn a_file_counts_as_one_message_and_goes_as_one() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    limit_count(&mut log, 3);
+    log.publish(alice.group(ROOM, "p", 1, &["first"]));
+    let file = store_file(&mut log, 1, 10);
+    let detached = send_parts(&mut log, 2, 10);
+    log.answer(change(2, 10, Action::Detach));
+    assert_eq!(stored(&log), &(&file | &detached) | &[2].into());
+
+    log.publish(alice.group(ROOM, "p", 2, &["second"]));
+    log.publish(alice.group(ROOM, "p", 3, &["third"]));
+    log.pass(1_000);
+    assert_eq!(stored(&log), &detached | &[24, 25].into());
+
+    log.publish(alice.group(ROOM, "p", 4, &["fourth"]));
+    log.pass(1_000);
+    assert_eq!(stored(&log), [24, 25, 26].into());
+}
+
+#[test]
+fn a_file_that_was_stored_before_the_upgrade_counts_as_one_message_after_it() {
+    let alice = Person::new("alice");
+    let mut log = Log::shard();
+    log.apply(Command::FeatureLevel(FeatureLevel { level: FILE_COUNTS_LEVEL - 1 }));
+    log.apply(alice.create(ROOM));
+    limit_count(&mut log, 5);
+    let file = store_file(&mut log, 1, 4);
+    assert_eq!(stored(&log), file, "its parts have pushed out the roster events");
+
+    log.apply(Command::FeatureLevel(FeatureLevel { level: FILE_COUNTS_LEVEL }));
+    log.publish(alice.group(ROOM, "p", 1, &["one", "two", "three", "four"]));
+    assert_eq!(stored(&log), &file | &(7..11).collect());
+}
+
+#[test]
+fn a_preview_of_a_limit_counts_the_messages_that_it_then_deletes() {
+    let alice = Person::new("alice");
+    for (max_messages, deleted) in [(1, 7), (2, 6), (4, 4), (5, 3), (7, 1), (8, 0), (50, 0)] {
+        let mut log = Log::newest_shard();
+        log.apply(alice.create(ROOM));
+        log.publish(alice.group(ROOM, "p", 1, &["old"; 3]));
+        store_file(&mut log, 1, 60);
+        log.publish(alice.group(ROOM, "p", 4, &["new"; 3]));
+        let count_messages = |log: &Log| log.machine.preview_purge(room_id(ROOM), u64::MAX).unwrap().messages;
+        assert_eq!(count_messages(&log), 7);
+
+        let retention = Some(RoomRetention { max_messages, ..Default::default() });
+        let settings = v1::RetentionSettings { retention, until_acked: false };
+        let preview = log.machine.preview_settings(room_id(ROOM), settings, 0).unwrap();
+        limit_count(&mut log, max_messages);
+        log.pass(1_000);
+        assert_eq!((preview.messages, 7 - count_messages(&log)), (deleted, deleted), "at {max_messages}");
+    }
 }

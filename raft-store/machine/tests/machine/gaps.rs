@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use unibus_machine::Limits;
-use unibus_machine::level::GAPS_LEVEL;
+use unibus_machine::level::{FULL_QUEUES_LEVEL, GAPS_LEVEL};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{ConsumerAck, ConsumerPut, ConsumerRemove, FeatureLevel, RoomCreate, RoomPurge, Tick};
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{ConsumerSettings, RoomPolicy, Settlement};
+use unibus_proto::v1::{ConsumerSettings, RetentionSettings, RoomPolicy, Settlement};
 
 use crate::common::{Log, Person, publish, room_id};
 use crate::consumers::{ROOM, consumer, put, which};
+use crate::files::limit_count;
 use crate::leases::{lease, report};
 
 /// Creates a work queue of Alice with the consumer `work`.
@@ -84,6 +85,52 @@ fn finished_jobs_behind_a_dead_letter_take_no_space_and_one_gap() {
     assert_eq!(stored(&log), [1].into());
     assert!(room(&log).size_bytes < 100, "{:?}", room(&log));
     assert_eq!(log.machine.gaps(room_id(ROOM), 0..u64::MAX).len(), 1);
+}
+
+#[test]
+fn a_limit_on_the_count_deletes_no_job_from_its_level_on() {
+    for (level, kept) in [(FULL_QUEUES_LEVEL - 1, 1), (FULL_QUEUES_LEVEL, 5)] {
+        let mut log = Log::shard();
+        log.apply(Command::FeatureLevel(FeatureLevel { level }));
+        let mut log = work_queue_in(log);
+        add_jobs(&mut log, &Person::new("alice"), 5);
+
+        limit_count(&mut log, 2);
+        log.pass(1_000);
+
+        assert_eq!(consumer(&log).undelivered, kept, "at level {level}");
+    }
+}
+
+#[test]
+fn a_dead_letter_fills_one_place_of_its_queue() {
+    let mut log = behind_dead_letter(2);
+    let is_full = |log: &Log| log.machine.queue_fill(room_id(ROOM)).unwrap().is_full();
+
+    limit_count(&mut log, 2);
+    assert!(!is_full(&log));
+    limit_count(&mut log, 1);
+    assert!(is_full(&log));
+}
+
+#[test]
+fn a_preview_counts_finished_and_unfinished_jobs() {
+    let alice = Person::new("alice");
+    let mut log = Log::newest_shard();
+    log.apply(alice.create(ROOM));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    add_jobs(&mut log, &alice, 10);
+    let (id, _) = lease(&mut log, "work", 6, 0);
+    report(&mut log, "work", id, (1, 1), Outcome::Term);
+    report(&mut log, "work", id, (2, 4), Outcome::Ack);
+
+    let as_queue = RetentionSettings { retention: None, until_acked: true };
+    let preview = log.machine.preview_settings(room_id(ROOM), as_queue, 0).unwrap();
+    assert_eq!((preview.messages, preview.unfinished), (4, Vec::new()));
+
+    // The dead letter, the running job and two undelivered ones.
+    let preview = log.machine.preview_purge(room_id(ROOM), 9).unwrap();
+    assert_eq!((preview.messages, preview.unfinished[0].count), (8, 4));
 }
 
 #[test]
