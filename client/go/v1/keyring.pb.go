@@ -967,7 +967,10 @@ type AddWrapsRequest struct {
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
 	// At most 1,000. Those for devices that are not active, and those of keyrings that are gone, are dropped.
-	Wraps         []*Wrap `protobuf:"bytes,2,rep,name=wraps,proto3" json:"wraps,omitempty"`
+	Wraps []*Wrap `protobuf:"bytes,2,rep,name=wraps,proto3" json:"wraps,omitempty"`
+	// Handle of a member to whom the caller has now given all its keyrings of the room; empty for none. That member's
+	// consumers deliver the messages that they have set aside. It counts only from an admin of the room, or in a work queue.
+	AllHistoryFor string `protobuf:"bytes,3,opt,name=all_history_for,json=allHistoryFor,proto3" json:"all_history_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1014,6 +1017,13 @@ func (x *AddWrapsRequest) GetWraps() []*Wrap {
 		return x.Wraps
 	}
 	return nil
+}
+
+func (x *AddWrapsRequest) GetAllHistoryFor() string {
+	if x != nil {
+		return x.AllHistoryFor
+	}
+	return ""
 }
 
 // The wraps are stored.
@@ -1131,10 +1141,11 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\fR\x05after\"L\n" +
 	"\x14ListKeyringsResponse\x124\n" +
-	"\bkeyrings\x18\x01 \x03(\v2\x18.unibus.v1.StoredKeyringR\bkeyrings\"`\n" +
+	"\bkeyrings\x18\x01 \x03(\v2\x18.unibus.v1.StoredKeyringR\bkeyrings\"\x88\x01\n" +
 	"\x0fAddWrapsRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12%\n" +
-	"\x05wraps\x18\x02 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\"\x12\n" +
+	"\x05wraps\x18\x02 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\x12&\n" +
+	"\x0fall_history_for\x18\x03 \x01(\tR\rallHistoryFor\"\x12\n" +
 	"\x10AddWrapsResponse2\x8a\x03\n" +
 	"\x0eKeyringService\x12L\n" +
 	"\vGetAudience\x12\x1d.unibus.v1.GetAudienceRequest\x1a\x1e.unibus.v1.GetAudienceResponse\x12I\n" +

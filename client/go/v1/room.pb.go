@@ -1259,9 +1259,11 @@ type AppendRosterResponse struct {
 	// Its sequence on the room's timeline.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// The room after the event.
-	Room          *Room `protobuf:"bytes,2,opt,name=room,proto3" json:"room,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Room *Room `protobuf:"bytes,2,opt,name=room,proto3" json:"room,omitempty"`
+	// After an ADD: the number of stored messages whose keys the room does not share with the new member.
+	ClosedMessages uint64 `protobuf:"varint,3,opt,name=closed_messages,json=closedMessages,proto3" json:"closed_messages,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *AppendRosterResponse) Reset() {
@@ -1306,6 +1308,13 @@ func (x *AppendRosterResponse) GetRoom() *Room {
 		return x.Room
 	}
 	return nil
+}
+
+func (x *AppendRosterResponse) GetClosedMessages() uint64 {
+	if x != nil {
+		return x.ClosedMessages
+	}
+	return 0
 }
 
 // Deletes the oldest entries.
@@ -1558,10 +1567,11 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\x04user\x18\x03 \x01(\tR\x04user\"k\n" +
 	"\x13AppendRosterRequest\x12'\n" +
 	"\x05event\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x05event\x12+\n" +
-	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\"W\n" +
+	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\"\x80\x01\n" +
 	"\x14AppendRosterResponse\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12#\n" +
-	"\x04room\x18\x02 \x01(\v2\x0f.unibus.v1.RoomR\x04room\"}\n" +
+	"\x04room\x18\x02 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12'\n" +
+	"\x0fclosed_messages\x18\x03 \x01(\x04R\x0eclosedMessages\"}\n" +
 	"\x10PurgeRoomRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x1c\n" +
 	"\bsequence\x18\x02 \x01(\x04H\x00R\bsequence\x12\x19\n" +

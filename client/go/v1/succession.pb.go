@@ -41,9 +41,11 @@ type Dependency struct {
 	// The names of up to 20 of them, suspended ones first.
 	ScheduleNames []string `protobuf:"bytes,8,rep,name=schedule_names,json=scheduleNames,proto3" json:"schedule_names,omitempty"`
 	// The names of the user's consumers. Only that user and the admins of the room or the cluster see them.
-	Consumers     []string `protobuf:"bytes,9,rep,name=consumers,proto3" json:"consumers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Consumers []string `protobuf:"bytes,9,rep,name=consumers,proto3" json:"consumers,omitempty"`
+	// The user was given the keys of stored messages that the room does not share with them.
+	HasClosedHistory bool `protobuf:"varint,10,opt,name=has_closed_history,json=hasClosedHistory,proto3" json:"has_closed_history,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Dependency) Reset() {
@@ -137,6 +139,13 @@ func (x *Dependency) GetConsumers() []string {
 		return x.Consumers
 	}
 	return nil
+}
+
+func (x *Dependency) GetHasClosedHistory() bool {
+	if x != nil {
+		return x.HasClosedHistory
+	}
+	return false
 }
 
 // Requests a page of dependencies.
@@ -446,7 +455,7 @@ var File_unibus_v1_succession_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_succession_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunibus/v1/succession.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"\xbe\x02\n" +
+	"\x1aunibus/v1/succession.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"\xec\x02\n" +
 	"\n" +
 	"Dependency\x12\x18\n" +
 	"\asubject\x18\x01 \x01(\tR\asubject\x12'\n" +
@@ -457,7 +466,9 @@ const file_unibus_v1_succession_proto_rawDesc = "" +
 	"\tschedules\x18\x06 \x01(\x04R\tschedules\x12\x1c\n" +
 	"\tsuspended\x18\a \x01(\x04R\tsuspended\x12%\n" +
 	"\x0eschedule_names\x18\b \x03(\tR\rscheduleNames\x12\x1c\n" +
-	"\tconsumers\x18\t \x03(\tR\tconsumers\"L\n" +
+	"\tconsumers\x18\t \x03(\tR\tconsumers\x12,\n" +
+	"\x12has_closed_history\x18\n" +
+	" \x01(\bR\x10hasClosedHistory\"L\n" +
 	"\x17ListDependenciesRequest\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1d\n" +
 	"\n" +

@@ -520,6 +520,9 @@ pub struct WrapsAdd {
     /// The wraps.
     #[prost(message, repeated, tag = "3")]
     pub wraps: ::prost::alloc::vec::Vec<super::super::v1::Wrap>,
+    /// As in AddWrapsRequest. Ignored below level 15.
+    #[prost(string, tag = "4")]
+    pub all_history_for: ::prost::alloc::string::String,
 }
 /// Stores messages of one shard.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -544,6 +544,9 @@ pub struct MemberRow {
     /// The last revocation of the member, or of one of their devices, that the room's epoch has followed; 0 = none.
     #[prost(uint64, tag = "4")]
     pub revocation: u64,
+    /// Log time at which the member was last given all keyrings of the room; 0 = never.
+    #[prost(uint64, tag = "5")]
+    pub all_history_ms: u64,
 }
 /// shard: a roster event, by room and height.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -952,6 +955,9 @@ pub struct ConsumerRow {
     /// Entries that a worker has deferred because they precede its user's membership, ascending.
     #[prost(message, repeated, tag = "22")]
     pub declined: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
+    /// Entries that were set aside and whose keys have been given since, ascending. They are delivered before new ones.
+    #[prost(message, repeated, tag = "29")]
+    pub reopened: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
     /// True if it comes from a backup.
     #[prost(bool, tag = "30")]
     pub is_restored: bool,

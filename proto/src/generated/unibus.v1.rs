@@ -1352,6 +1352,9 @@ pub struct AppendRosterResponse {
     /// The room after the event.
     #[prost(message, optional, tag = "2")]
     pub room: ::core::option::Option<Room>,
+    /// After an ADD: the number of stored messages whose keys the room does not share with the new member.
+    #[prost(uint64, tag = "3")]
+    pub closed_messages: u64,
 }
 /// Deletes the oldest entries.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10008,6 +10011,10 @@ pub struct AddWrapsRequest {
     /// At most 1,000. Those for devices that are not active, and those of keyrings that are gone, are dropped.
     #[prost(message, repeated, tag = "2")]
     pub wraps: ::prost::alloc::vec::Vec<Wrap>,
+    /// Handle of a member to whom the caller has now given all its keyrings of the room; empty for none. That member's
+    /// consumers deliver the messages that they have set aside. It counts only from an admin of the room, or in a work queue.
+    #[prost(string, tag = "3")]
+    pub all_history_for: ::prost::alloc::string::String,
 }
 /// The wraps are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -17028,8 +17035,8 @@ pub mod space_service_server {
 /// A condition that needs attention. Its texts are for people, and are not signed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttentionItem {
-    /// "certificate", "authority", "backup", "schedule", "no-worker", "missed", "quota", "no-admin", "no-root",
-    /// "uncertified", "unended", "no-spare", "bundle" or "held". Later versions may add kinds.
+    /// "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed", "quota", "no-admin",
+    /// "no-root", "uncertified", "unended", "no-spare", "bundle" or "held". Later versions may add kinds.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the node, room or user; empty if the item is about the cluster.
@@ -17825,6 +17832,9 @@ pub struct Dependency {
     /// The names of the user's consumers. Only that user and the admins of the room or the cluster see them.
     #[prost(string, repeated, tag = "9")]
     pub consumers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The user was given the keys of stored messages that the room does not share with them.
+    #[prost(bool, tag = "10")]
+    pub has_closed_history: bool,
 }
 /// Requests a page of dependencies.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -57,3 +57,9 @@ pub fn verify_keyring(cluster: ClusterId, signed: &Signed, actor: &ActorProof) -
 pub fn uses_keyrings(room: &RoomRow) -> bool {
     room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
 }
+
+/// Returns whether a room gives all its keyrings to a new member because it is a work queue. A queue stores only the
+/// jobs that wait, and a worker who cannot read them would be of no use.
+pub fn shares_waiting_jobs(room: &RoomRow) -> bool {
+    room.until_acked && uses_keyrings(room)
+}

@@ -24,7 +24,7 @@ use unibus_proto::v1::{
 pub use self::facts::{PastEvent, Rights, RoomFacts, devices_ended_by, room_closed_error};
 pub use self::invitation::{has_author_lapsed, open_invitation, verify_open_invitation};
 pub use self::rule::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster_event};
-use crate::keyring::uses_keyrings;
+use crate::keyring::{shares_waiting_jobs, uses_keyrings};
 use crate::mutants;
 
 /// A member's role and the fingerprint of their user key, or `None` for a user who is not a member.
@@ -457,10 +457,29 @@ impl Roster {
         self.shared_history_events.contains(event)
     }
 
+    /// Returns whether the room is a work queue that gives all its keyrings to new members.
+    pub fn shares_waiting_jobs(&self) -> bool {
+        shares_waiting_jobs(&self.room_row)
+    }
+
+    /// Returns whether new members are given a keyring that was made while `event` was the newest event.
+    pub fn shares_keyring_after(&self, event: &[u8; 32]) -> bool {
+        (self.shares_waiting_jobs() && self.contains(event))
+            || (self.policy().share_history && self.shares_history_after(event))
+    }
+
     /// Returns whether new members are given the key of a message at `sequence`.
     pub fn shares_history_at(&self, sequence: u64) -> bool {
-        self.policy().share_history
-            && value_before(&self.history_sharing_changes, sequence).is_some_and(|shares| *shares)
+        let was_shared = value_before(&self.history_sharing_changes, sequence).is_some_and(|shares| *shares);
+        self.shares_waiting_jobs() || (self.policy().share_history && was_shared)
+    }
+
+    /// Returns whether the message at `sequence` is from outside the membership of the current member `user`, and the
+    /// room does not share it. Only an admin's decision can then open it for that user.
+    pub fn hides_from(&self, user: &str, sequence: u64) -> bool {
+        self.role_and_key_at(user, u64::MAX).is_some()
+            && self.role_and_key_at(user, sequence).is_none()
+            && !self.shares_history_at(sequence)
     }
 
     /// Returns the sequence of the event that last added a user, and the event's time by its signer's clock, in
