@@ -96,6 +96,14 @@ impl SurveyedRoom {
         })
     }
 
+    fn full_queue_finding(&self, jobs: u64) -> Finding {
+        let subject = &self.row.subject;
+        let problem = format!("work queue {subject} has reached its limit with {jobs} jobs, so its publishers wait");
+        let remedy =
+            format!("finish its jobs and dead letters, or raise the limit with `unibusctl room update {subject}`");
+        self.finding(FindingKind::Quota, problem, remedy)
+    }
+
     fn no_admin_finding(&self) -> Finding {
         let subject = &self.row.subject;
         let problem = format!("room {subject} has no working admin: each one is revoked or has another key");
@@ -168,7 +176,8 @@ impl<E: Env> Service<E> {
         let consumers = replica.view(|machine| machine.consumers_of_all(room.id));
         survey.examined_objects += u64::from(room.row.members) + (schedules.len() + consumers.len()) as u64;
 
-        survey.add(room.near_quota_finding(quotas));
+        let fill = replica.view(|machine| machine.queue_fill(room.id)).filter(|fill| fill.is_full());
+        survey.add(room.near_quota_finding(quotas).or_else(|| Some(room.full_queue_finding(fill?.jobs))));
         // The members of a room for an agent's answers never change: after a new key, the answers move to another room.
         let is_for_answers = room.row.subject.strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."));
         survey.add((admins.is_empty() && !is_for_answers).then(|| room.no_admin_finding()));
