@@ -156,6 +156,8 @@ codes! {
     Draining = "DRAINING", Unavailable, Safe, None;
     /// The node could not be reached, so the request was not sent.
     Unreachable = "UNREACHABLE", Unavailable, Safe, None;
+    /// No program serves the requests of the room, so the request was not sent to any.
+    NoReplier = "NO_REPLIER", Unavailable, Safe, None;
     /// The request was submitted, but its result is unknown. It may have taken effect.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unknown, SameId, Unknown;
     /// The handler of a service has failed, perhaps after a part of its work. The Rust SDK and the gate report this code,

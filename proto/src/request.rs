@@ -18,6 +18,8 @@ pub const REPLY: &str = "unibus-reply";
 pub const PART: &str = "unibus-part";
 /// Header of the message with which a replier refuses a request, and promises never to work on it.
 pub const BUSY: &str = "unibus-busy";
+/// Header of the notice with which a node returns a direct question that has reached nobody.
+pub const UNDELIVERED: &str = "unibus-undelivered";
 /// Header that gives the byte offset of a part within its reply.
 pub const OFFSET: &str = "unibus-offset";
 /// Header that names the replier, by its producer id, that is to work on a request.
@@ -126,7 +128,8 @@ pub fn audiences(headers: &[Header]) -> impl Iterator<Item = Audience> + use<> {
 /// Returns the kind of a request-reply message, as the name of the header that marks it, together with the request's
 /// id. Returns `None` for other messages.
 pub fn kind(headers: &[Header]) -> Option<(&'static str, RequestId)> {
-    [ASK, OFFER, REQUEST, REPLY, PART, BUSY].into_iter().find_map(|kind| Some((kind, parse_header(headers, kind)?)))
+    let kinds = [ASK, OFFER, REQUEST, REPLY, PART, BUSY, UNDELIVERED];
+    kinds.into_iter().find_map(|kind| Some((kind, parse_header(headers, kind)?)))
 }
 
 /// Returns whether the header named `mark` ([`INVITE`] or [`DIRECT`]) is present and has the request id `id` as its
@@ -173,7 +176,7 @@ mod tests {
         assert_eq!(reached(&[(REQUEST, &id), (TO, &to)]), [false, false, true, true]);
         assert_eq!(reached(&[(REQUEST, &id), (TO, &to), (DIRECT, &id)]), [false, false, true, false]);
         assert_eq!(reached(&[(REQUEST, &id), (TO, &to), (DIRECT, &earlier)]), [false, false, true, true]);
-        for answer in [REPLY, PART, BUSY] {
+        for answer in [REPLY, PART, BUSY, UNDELIVERED] {
             assert_eq!(reached(&[(answer, &id)]), [true, false, false, false]);
         }
         assert_eq!(reached(&[(TO, &to)]), [false; 4]);

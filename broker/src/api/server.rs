@@ -20,7 +20,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::server::{Connected, Router, Server};
 use unibus_proto::limits::{CONNECTIONS_MAX, CONNECTIONS_PER_USER_MAX, STREAMS_PER_CONNECTION_MAX};
 
-use super::connection::{Connection, ConnectionLimit, Connections, NOT_SIGNED_IN_MAX};
+use super::connection::{Connection, ConnectionLimit, Connections, NOT_SIGNED_IN_MAX, Unwritten};
 use super::gather::CoalescingStream;
 use super::yielding::YieldingReader;
 use crate::env::limits::Limit;
@@ -226,6 +226,7 @@ impl ConnectionCount {
 /// it exceeds its [`Lifetimes`].
 struct ClientStream {
     tls: CoalescingStream<TlsStream<TcpStream>>,
+    unwritten: Arc<Unwritten>,
     connection: Connection,
     closes_at: Instant,
     is_past_sign_in_deadline: bool,
@@ -239,6 +240,7 @@ impl ClientStream {
         let timer = Box::pin(tokio::time::sleep_until(now + lifetimes.sign_in));
         Self {
             tls: CoalescingStream::new(tls),
+            unwritten: connection.track_writes(),
             connection,
             closes_at: now + lifetimes.whole,
             is_past_sign_in_deadline: false,
@@ -291,6 +293,7 @@ impl AsyncWrite for ClientStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_deadlines(cx)?;
+        this.unwritten.note_write();
         Pin::new(&mut this.tls).poll_write(cx, bytes)
     }
 
@@ -301,6 +304,7 @@ impl AsyncWrite for ClientStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_deadlines(cx)?;
+        this.unwritten.note_write();
         Pin::new(&mut this.tls).poll_write_vectored(cx, parts)
     }
 

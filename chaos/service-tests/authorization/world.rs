@@ -367,6 +367,7 @@ impl World {
                 let filter = room.subject.clone();
                 SubscribeRequest { filter, start, until_end: true, ..SubscribeRequest::default() }.encode_to_vec()
             }
+            "FindReplier" => FindReplierRequest { room: Some(by_subject(&room.subject)) }.encode_to_vec(),
             "FetchRange" => {
                 let room = Some(by_subject(&room.subject));
                 FetchRangeRequest { room, from_sequence: 0, count_max: 1, page: None }.encode_to_vec()

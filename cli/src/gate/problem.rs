@@ -116,6 +116,7 @@ fn http_status_for(code: ErrorCode) -> StatusCode {
         ErrorCode::Overloaded
         | ErrorCode::NotLeader
         | ErrorCode::NoLeader
+        | ErrorCode::NoReplier
         | ErrorCode::Draining
         | ErrorCode::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
         ErrorCode::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,

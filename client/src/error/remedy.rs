@@ -176,6 +176,10 @@ fn remedy_of_code(code: ErrorCode) -> Option<Remedy> {
         ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => {
             for_each("wait a moment, then retry", "wait a moment, then run the same command again")
         }
+        ErrorCode::NoReplier => for_each(
+            "start a service in the room, or retry once it runs",
+            "start a replier with: unibusctl reply ROOM -- COMMAND",
+        ),
         ErrorCode::DiskFull => for_each(
             "free space on the node's disk or enlarge it, then retry",
             "free space on the disk named above or enlarge it, then run the same command again",

@@ -21,6 +21,7 @@ use unibus_proto::limits::{
 use unibus_proto::reason::Reason;
 use unibus_proto::reason::phrase::TOO_MANY_CONNECTIONS;
 
+pub use crate::delivery::fanout::Unwritten;
 use crate::service::{Failure, Outcome, Presence};
 
 /// Maximum number of connections from one source (an IPv4 address or an IPv6 /64) that have not signed in. Many clients
@@ -94,6 +95,7 @@ struct ConnectionInner {
     read_permits: Arc<Semaphore>,
     first_server_stream_at: OnceLock<Duration>,
     presence: Arc<Presence>,
+    unwritten: OnceLock<Arc<Unwritten>>,
 }
 
 impl Connections {
@@ -148,6 +150,7 @@ impl Connections {
             read_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX)),
             first_server_stream_at: OnceLock::new(),
             presence: Arc::default(),
+            unwritten: OnceLock::new(),
         })))
     }
 
@@ -182,6 +185,17 @@ impl Connection {
     /// Returns the record of the consumers from which the client on this connection has requested jobs.
     pub(super) fn presence(&self) -> &Arc<Presence> {
         &self.0.presence
+    }
+
+    /// Begins to track the direct questions that the connection has not written. The caller must call
+    /// [`Unwritten::note_write`] before each write, and keep the result for as long as it can write.
+    pub fn track_writes(&self) -> Arc<Unwritten> {
+        Arc::clone(self.0.unwritten.get_or_init(Arc::default))
+    }
+
+    /// Returns the direct questions that the connection has not written, if it tracks its writes.
+    pub(super) fn unwritten(&self) -> Option<Arc<Unwritten>> {
+        self.0.unwritten.get().cloned()
     }
 
     /// Returns the number of connections of each user who is signed in at this connection's port.

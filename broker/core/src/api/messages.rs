@@ -13,10 +13,12 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::v1::message_service_server::MessageService;
 use unibus_proto::v1::{
-    FetchRangeRequest, FetchRangeResponse, PublishRequest, PublishResponse, SubscribeRequest, SubscribeResponse,
+    FetchRangeRequest, FetchRangeResponse, FindReplierRequest, FindReplierResponse, PublishRequest, PublishResponse,
+    SubscribeRequest, SubscribeResponse,
 };
 use unibus_raft_store::env::Env;
 
+use super::connection::Connection;
 use super::deferral::{Answer, DeferringStream};
 use super::order::{ProducerOrder, UnansweredRequest};
 use super::progress::CallActivity;
@@ -53,7 +55,11 @@ impl<E: Env> MessageService for Api<E> {
 
     async fn subscribe(&self, request: Request<SubscribeRequest>) -> Result<Response<Self::SubscribeStream>, Status> {
         let caller = caller(&request)?;
-        let subscription = self.service.subscribe(&caller, request.into_inner()).await.map_err(to_status)?;
+        let unwritten = request.extensions().get::<Connection>().and_then(Connection::unwritten);
+        let mut subscription = self.service.subscribe(&caller, request.into_inner()).await.map_err(to_status)?;
+        if let Some(unwritten) = unwritten {
+            subscription.return_unwritten(unwritten);
+        }
         let elements = stream::unfold(subscription, |mut subscription| async {
             Some((subscription.next().await?.map_err(to_status), subscription))
         });
@@ -63,6 +69,14 @@ impl<E: Env> MessageService for Api<E> {
     async fn fetch_range(&self, request: Request<FetchRangeRequest>) -> Result<Response<FetchRangeResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.fetch_range(&caller, request.into_inner()).await)
+    }
+
+    async fn find_replier(
+        &self,
+        request: Request<FindReplierRequest>,
+    ) -> Result<Response<FindReplierResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.find_replier(&caller, request.into_inner()).await)
     }
 }
 

@@ -449,6 +449,13 @@ impl v1::message_service_server::MessageService for Server {
         Ok(Response::new(items.boxed()))
     }
 
+    async fn find_replier(
+        &self,
+        _: Request<v1::FindReplierRequest>,
+    ) -> Result<Response<v1::FindReplierResponse>, Status> {
+        Ok(Response::new(v1::FindReplierResponse { is_served: true }))
+    }
+
     async fn fetch_range(&self, _: Request<v1::FetchRangeRequest>) -> Result<Response<v1::FetchRangeResponse>, Status> {
         Err(Status::unimplemented(""))
     }

@@ -1,4 +1,5 @@
-//! Tracks this node's subscriptions to ephemeral rooms, and tells the other nodes which rooms have subscribers here.
+//! Tracks this node's subscriptions to ephemeral rooms, and tells the other nodes which rooms have subscribers here. The
+//! repliers of stored rooms are listed too, so that every node knows whether a room is served.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use unibus_proto::v1::Delivery;
 use unibus_proto::v1::delivery::Entry;
 use unibus_raft_store::env::{Env, timeout};
 
-use crate::delivery::fanout::{Burst, Mailbox};
+use crate::delivery::fanout::{Burst, Mailbox, Notices, Returnable};
 use crate::failure::Failure;
 
 /// Maximum number of room ids in one update that tells a peer which rooms have subscribers here. A full update has 180
@@ -110,8 +111,28 @@ impl Listeners {
 
     /// Delivers messages to the listeners of their room. Returns the number of older messages that were dropped to make
     /// space, or `None` if the room has no listener.
-    pub fn deliver(&self, burst: &Burst) -> Option<u64> {
-        self.state().rooms.get(&burst.room).map(|room| room.deliver(burst))
+    ///
+    /// `returns` is given for direct questions that no other node has, and gets a notice of each that reaches nobody.
+    pub fn deliver(&self, burst: &Burst, returns: Option<&Notices>) -> Option<u64> {
+        let dropped = self.state().rooms.get(&burst.room).map(|room| room.deliver(burst, returns));
+        if dropped.is_none()
+            && let Some(returns) = returns
+        {
+            return_questions(burst, returns);
+        }
+        dropped
+    }
+
+    /// Delivers notices of undelivered questions to their requesters, and to no listener of all messages.
+    pub fn deliver_notices(&self, notices: &Burst) {
+        if let Some(room) = self.state().rooms.get(&notices.room) {
+            room.deliver_by_audience(notices, None);
+        }
+    }
+
+    /// Returns true if a listener of the room is a replier.
+    pub fn is_served(&self, room: RoomId) -> bool {
+        self.state().rooms.get(&room).is_some_and(RoomListeners::is_served)
     }
 
     /// Returns true if a listener of the room would receive a direct question for `replier`.
@@ -184,9 +205,18 @@ impl RoomListeners {
         self.unfiltered.is_empty() && self.by_audience.is_empty()
     }
 
-    /// Returns true if a further listener with this selector may change the result of [`Self::repliers`].
+    fn is_served(&self) -> bool {
+        self.by_audience.range((Audience::Repliers, 0)..=(Audience::Repliers, u64::MAX)).next().is_some()
+    }
+
+    /// Returns true if a further listener with this selector may change the result of [`Self::repliers`] or
+    /// [`Self::is_served`].
     fn changes_repliers(&self, selector: Option<Selector>) -> bool {
-        self.unfiltered.is_empty() && !matches!(selector, Some(Selector::Requester(_)))
+        match selector {
+            Some(Selector::Replier(_)) => true,
+            Some(Selector::Requester(_)) => false,
+            None => self.unfiltered.is_empty(),
+        }
     }
 
     /// Returns the producers whose direct questions have a listener; `None` if a listener receives all messages.
@@ -200,31 +230,44 @@ impl RoomListeners {
 
     /// Puts a batch of ephemeral messages into the queues of the listeners that want them. Returns the number of older
     /// messages that were dropped to make space.
-    fn deliver(&self, burst: &Burst) -> u64 {
-        let mut dropped: u64 = self.unfiltered.values().map(|mailbox| mailbox.push_burst(burst.clone())).sum();
+    fn deliver(&self, burst: &Burst, returns: Option<&Notices>) -> u64 {
+        let dropped: u64 = self.unfiltered.values().map(|mailbox| mailbox.push_burst(burst.clone())).sum();
         if self.by_audience.is_empty() {
             return dropped;
         }
+        // A listener of all messages may be the replier.
+        dropped + self.deliver_by_audience(burst, returns.filter(|_| self.unfiltered.is_empty()))
+    }
 
+    fn deliver_by_audience(&self, burst: &Burst, returns: Option<&Notices>) -> u64 {
+        let mut dropped = 0;
         let mut next = 0;
         for _ in 0..burst.count {
             let Ok(entry) = entry_at(&burst.bytes, next) else { break };
             let encoded = &burst.bytes[next..entry.end];
             next = entry.end;
             let decoded = Delivery::decode(burst.bytes.slice(entry));
-            let Ok(Delivery { entry: Some(Entry::Message(message)), .. }) = decoded else { continue };
+            let Ok(Delivery { entry: Some(Entry::Message(message)), time_ms, .. }) = decoded else { continue };
+            let recipients = audiences(&message.headers);
+            let returnable = returns.map(|returns| Returnable::new(burst.room, time_ms, message, returns));
 
             // A slice would keep the whole burst in memory, beyond the limit of the mailbox.
             let mut bytes = (burst.count == 1).then(|| burst.bytes.clone());
-            for audience in audiences(&message.headers) {
+            for audience in recipients {
                 for (_, mailbox) in self.by_audience.range((audience, 0)..=(audience, u64::MAX)) {
                     let bytes = bytes.get_or_insert_with(|| Bytes::copy_from_slice(encoded)).clone();
-                    dropped += mailbox.push_burst(Burst { room: burst.room, count: 1, bytes });
+                    dropped +=
+                        mailbox.push_burst(Burst { room: burst.room, count: 1, bytes, returnable: returnable.clone() });
                 }
             }
         }
         dropped
     }
+}
+
+/// Returns direct questions to their requesters, because no listener gets them.
+pub fn return_questions(questions: &Burst, returns: &Notices) {
+    RoomListeners::default().deliver_by_audience(questions, Some(returns));
 }
 
 impl ListenersState {
@@ -316,6 +359,9 @@ impl Feed {
         let mut space = REPLIERS_PER_FRAME;
         for room_id in &frame.add {
             let room = RoomId::from_bytes(room_id).ok().and_then(|room| state.rooms.get(&room));
+            if !room.is_some_and(RoomListeners::is_served) {
+                frame.unserved.push(room_id.clone());
+            }
             let Some(producers) = room.and_then(RoomListeners::repliers) else { continue };
             let Some(left) = space.checked_sub(producers.len().max(1)) else { continue };
             space = left;

@@ -93,7 +93,11 @@ impl<E: Env> Ephemeral<E> {
                 Ok(Some(Frame::Confirmed(version))) => feed.confirm(version),
                 Ok(Some(Frame::Batch(batch))) => {
                     let Ok(room) = RoomId::from_bytes(&batch.room_id) else { return "a bad room id".into() };
-                    self.deliver_locally(&Burst { room, count: batch.count, bytes: batch.entries });
+                    self.deliver_locally(&Burst::new(room, batch.count, batch.entries), batch.is_only_copy);
+                }
+                Ok(Some(Frame::Undelivered(batch))) => {
+                    let Ok(room) = RoomId::from_bytes(&batch.room_id) else { return "a bad room id".into() };
+                    self.inner.listeners.deliver_notices(&Burst::new(room, batch.count, batch.entries));
                 }
                 Ok(None) => {}
                 Err(why) => return why,

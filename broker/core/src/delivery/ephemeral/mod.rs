@@ -20,20 +20,34 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use unibus_proto::id::{GroupId, Handle, NodeId, ProducerId, RoomId};
 use unibus_proto::peer::{EphemeralBatch, EphemeralFrame, ephemeral_frame::Frame};
 use unibus_proto::request::Selector;
 use unibus_raft_store::Identity;
 use unibus_raft_store::env::{Env, spawn};
 
-use super::fanout::{Burst, Mailbox, Registry};
+use super::fanout::{Burst, Mailbox, Notices, Registry};
 use crate::counters::Counters;
 use crate::failure::Failure;
 use crate::shard::Shards;
 use lease::{LeaseUse, Leases};
-use listeners::{Listener, Listeners};
+use listeners::{Listener, Listeners, return_questions};
 use outbox::Outbox;
+
+/// Maximum number of notices of undelivered questions that wait to be sent. They take about 1 MiB.
+const NOTICES_MAX: usize = 4_096;
+
+/// The nodes that may have a receiver for a question, as far as this node knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Route {
+    /// Only this node.
+    Here,
+    /// Only this other node.
+    Peer(NodeId),
+    /// Several nodes.
+    Everywhere,
+}
 
 /// Sends and receives the ephemeral messages of this node. Clones share all state.
 pub struct Ephemeral<E: Env> {
@@ -54,6 +68,7 @@ struct EphemeralInner<E: Env> {
     leases: Arc<Leases<E>>,
     listeners: Arc<Listeners>,
     outboxes: Mutex<BTreeMap<NodeId, Arc<Outbox>>>,
+    notices: Notices,
     /// A semaphore that is closed when the node stops, which wakes the tasks that wait on it.
     stop_signal: Semaphore,
 }
@@ -83,6 +98,7 @@ impl<E: Env> Ephemeral<E> {
         counters: Arc<Counters>,
     ) -> Self {
         let leases = Leases::start(&env, &shards, &registry);
+        let (notices, queued_notices) = mpsc::channel(NOTICES_MAX);
         let inner = EphemeralInner {
             env,
             identity,
@@ -91,10 +107,12 @@ impl<E: Env> Ephemeral<E> {
             leases,
             listeners: Arc::default(),
             outboxes: Mutex::default(),
+            notices,
             stop_signal: Semaphore::new(0),
         };
         let ephemeral = Self { inner: Arc::new(inner) };
         spawn::<E>(ephemeral.clone().keep_streams_open());
+        spawn::<E>(ephemeral.clone().send_notices(queued_notices));
         ephemeral
     }
 
@@ -136,6 +154,12 @@ impl<E: Env> Ephemeral<E> {
         Ok(Listening { _listener: listener, leases })
     }
 
+    /// Makes a replier of a stored room known to all nodes, until the returned value is dropped. Its messages come from
+    /// the room's timeline, so `mailbox` gets none.
+    pub fn announce(&self, room: RoomId, replier: ProducerId, mailbox: &Arc<Mailbox>) -> Result<Listener, Failure> {
+        self.inner.listeners.listen(room, Some(Selector::Replier(replier)), mailbox)
+    }
+
     /// Waits until all connected nodes know which ephemeral rooms have subscribers here, but at most 500 ms plus the
     /// allowance for network latency.
     pub async fn told(&self) {
@@ -147,27 +171,74 @@ impl<E: Env> Ephemeral<E> {
         self.inner.listeners.told_nodes()
     }
 
-    /// Returns true if a subscriber on any node may receive a direct question for `replier`, as far as this node knows.
-    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
-        self.inner.listeners.reaches(room, replier)
-            || self.outboxes().values().any(|outbox| outbox.reaches(room, replier))
+    /// Returns true if the room has a replier on this node, or on one that it is connected to.
+    pub fn is_served(&self, room: RoomId) -> bool {
+        self.inner.listeners.is_served(room) || self.outboxes().values().any(|outbox| outbox.is_served(room))
     }
 
-    /// Sends messages to all nodes with subscribers of their room; returns the number of nodes.
-    pub fn send(&self, burst: &Burst) -> u32 {
-        let mut nodes = u32::from(self.deliver_locally(burst));
-        let frame = LazyCell::new(|| encode_burst(burst));
+    /// Returns the route of a question for `replier`, or `None` if this node knows no subscriber that may receive it.
+    pub fn route_to(&self, room: RoomId, replier: ProducerId) -> Option<Route> {
+        let here = self.inner.listeners.reaches(room, replier).then_some(Route::Here);
+        let outboxes = self.outboxes();
+        let peers = outboxes.iter().filter(|(_, outbox)| outbox.reaches(room, replier));
+        here.into_iter().chain(peers.map(|(&peer, _)| Route::Peer(peer))).reduce(|_, _| Route::Everywhere)
+    }
+
+    /// Sends messages to the nodes with subscribers of their room; returns the number of nodes. Only direct questions may
+    /// take another route than [`Route::Everywhere`]. They then exist once, and are returned if they reach nobody.
+    pub fn send(&self, burst: &Burst, route: Route) -> u32 {
+        match route {
+            Route::Here => self.deliver_locally(burst, true).into(),
+            Route::Peer(peer) => self.send_questions(burst, peer).into(),
+            Route::Everywhere => {
+                let here = u32::from(self.deliver_locally(burst, false));
+                here + self.send_to_peers(burst, Frame::Batch)
+            }
+        }
+    }
+
+    /// Sends direct questions to one peer, or returns them if it has stopped listening. Returns true if they were sent.
+    fn send_questions(&self, questions: &Burst, peer: NodeId) -> bool {
+        let frame = encode_frame(Frame::Batch(EphemeralBatch { is_only_copy: true, ..to_batch(questions) }));
+        let dropped =
+            self.outboxes().get(&peer).and_then(|outbox| outbox.offer(questions.room, &frame, questions.count));
+        match dropped {
+            Some(dropped) => self.inner.counters.ephemeral_dropped(dropped),
+            None => return_questions(questions, &self.inner.notices),
+        }
+        dropped.is_some()
+    }
+
+    /// Sends messages in a frame of the given kind to all peers that listen to their room; returns the number of peers.
+    fn send_to_peers(&self, burst: &Burst, kind: fn(EphemeralBatch) -> Frame) -> u32 {
+        let mut peers = 0;
+        let frame = LazyCell::new(|| encode_frame(kind(to_batch(burst))));
         for outbox in self.outboxes().values().filter(|outbox| outbox.listens_to(burst.room)) {
             let Some(dropped) = outbox.offer(burst.room, &frame, burst.count) else { continue };
-            nodes += 1;
+            peers += 1;
             self.inner.counters.ephemeral_dropped(dropped);
         }
-        nodes
+        peers
     }
 
-    /// Delivers messages to the subscribers of this node; returns true if there are any.
-    fn deliver_locally(&self, burst: &Burst) -> bool {
-        let Some(dropped) = self.inner.listeners.deliver(burst) else { return false };
+    /// Sends the notices of undelivered questions until the node stops. A requester may be subscribed at any node.
+    async fn send_notices(self, mut queued: mpsc::Receiver<Burst>) {
+        loop {
+            let notice = tokio::select! {
+                biased;
+                _ = self.inner.stop_signal.acquire() => return,
+                Some(notice) = queued.recv() => notice,
+            };
+            self.inner.listeners.deliver_notices(&notice);
+            self.send_to_peers(&notice, Frame::Undelivered);
+        }
+    }
+
+    /// Delivers messages to the subscribers of this node; returns true if there are any. `is_only_copy` says that they
+    /// are direct questions that no other node has.
+    fn deliver_locally(&self, burst: &Burst, is_only_copy: bool) -> bool {
+        let returns = is_only_copy.then_some(&self.inner.notices);
+        let Some(dropped) = self.inner.listeners.deliver(burst, returns) else { return false };
         self.inner.counters.ephemeral_dropped(dropped);
         true
     }
@@ -183,7 +254,11 @@ impl<E: Env> Ephemeral<E> {
     }
 }
 
-fn encode_burst(burst: &Burst) -> Bytes {
-    let batch = EphemeralBatch { room_id: burst.room.to_bytes(), count: burst.count, entries: burst.bytes.clone() };
-    EphemeralFrame { frame: Some(Frame::Batch(batch)) }.encode_to_vec().into()
+fn to_batch(burst: &Burst) -> EphemeralBatch {
+    let entries = burst.bytes.clone();
+    EphemeralBatch { room_id: burst.room.to_bytes(), count: burst.count, entries, is_only_copy: false }
+}
+
+fn encode_frame(frame: Frame) -> Bytes {
+    EphemeralFrame { frame: Some(frame) }.encode_to_vec().into()
 }

@@ -24,13 +24,20 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct OutboxState {
-    /// Rooms that the peer's subscribers listen to; empty while there is no stream. Each has the repliers among
-    /// those subscribers, or `None` if any direct question may have a receiver.
-    rooms: BTreeMap<RoomId, Option<BTreeSet<ProducerId>>>,
+    /// Rooms that the peer's subscribers listen to; empty while there is no stream.
+    rooms: BTreeMap<RoomId, Subscribers>,
     queue: VecDeque<(Bytes, u32)>,
     bytes: usize,
     /// Version of the peer's newest update about its rooms, until this node has sent the confirmation.
     version_to_confirm: Option<u64>,
+}
+
+/// A peer's subscribers of one room.
+struct Subscribers {
+    /// The repliers among them, or `None` if any direct question may have a receiver.
+    repliers: Option<BTreeSet<ProducerId>>,
+    /// False if the peer has said that none of them is a replier.
+    is_served: bool,
 }
 
 impl Outbox {
@@ -47,7 +54,13 @@ impl Outbox {
 
     /// Returns true if a subscriber on the peer may receive a direct question for `replier`.
     pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
-        self.state().rooms.get(&room).is_some_and(|known| known.as_ref().is_none_or(|known| known.contains(&replier)))
+        let state = self.state();
+        state.rooms.get(&room).is_some_and(|known| known.repliers.as_ref().is_none_or(|known| known.contains(&replier)))
+    }
+
+    /// Returns true if a subscriber of the room on the peer is a replier.
+    pub fn is_served(&self, room: RoomId) -> bool {
+        self.state().rooms.get(&room).is_some_and(|known| known.is_served)
     }
 
     /// Queues a frame with `count` messages if the peer listens to their room. Returns the number of older messages
@@ -81,12 +94,17 @@ impl Outbox {
         for room in said.remove.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
             state.rooms.remove(&room);
         }
-        state.rooms.extend(said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()).map(|room| (room, None)));
+        for room in said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
+            state.rooms.insert(room, Subscribers { repliers: None, is_served: true });
+        }
+        for room in said.unserved.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
+            state.rooms.entry(room).and_modify(|known| known.is_served = false);
+        }
         for room in &said.repliers {
             if let Ok(id) = RoomId::from_bytes(&room.room_id)
                 && let Some(known) = state.rooms.get_mut(&id)
             {
-                *known = Some(room.producers.iter().filter_map(|id| ProducerId::from_bytes(id).ok()).collect());
+                known.repliers = Some(room.producers.iter().filter_map(|id| ProducerId::from_bytes(id).ok()).collect());
             }
         }
         state.version_to_confirm = Some(said.version);

@@ -1,11 +1,14 @@
 //! Chunks of a room's timeline entries, which are encoded once and shared by all its subscribers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_machine::StoredDelivery;
 use unibus_proto::delivery::{ChunkWriter, cut_chunk, expires_ms, shown_bytes};
 use unibus_proto::id::RoomId;
+
+use super::Returnable;
 
 /// Maximum size of one chunk of entries in bytes, unless a single entry is larger.
 pub const CHUNK_BYTES: usize = 256 << 10;
@@ -53,7 +56,7 @@ impl Entries {
 }
 
 /// Messages of one ephemeral room that are sent together. Cheap to clone.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Burst {
     /// The room to which the messages were published.
     pub room: RoomId,
@@ -61,6 +64,15 @@ pub struct Burst {
     pub count: u32,
     /// The messages, encoded as a chunk of a `DeliveryBatch`.
     pub bytes: Bytes,
+    /// Set if the only message is a direct question that goes back to its requester unless it is delivered.
+    pub returnable: Option<Arc<Returnable>>,
+}
+
+impl Burst {
+    /// Creates a burst whose messages are simply lost if they reach nobody.
+    pub fn new(room: RoomId, count: u32, bytes: Bytes) -> Self {
+        Self { room, count, bytes, returnable: None }
+    }
 }
 
 /// Combines consecutive timeline entries of one room into chunks of [`Entries`].

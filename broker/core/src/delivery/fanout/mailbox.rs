@@ -285,7 +285,7 @@ mod tests {
     }
 
     fn burst(n: u8, bytes: usize) -> Burst {
-        Burst { room: ROOM, count: 10, bytes: vec![n; bytes].into() }
+        Burst::new(ROOM, 10, vec![n; bytes].into())
     }
 
     #[test]

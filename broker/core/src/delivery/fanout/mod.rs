@@ -8,6 +8,7 @@
 mod entries;
 mod mailbox;
 mod registry;
+mod returns;
 mod watchers;
 
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use crate::shard::Shards;
 pub use entries::{Burst, CHUNK_BYTES, Entries, Joiner};
 pub use mailbox::{Item, Mailbox};
 pub use registry::{Registration, Registry};
+pub use returns::{Notices, Returnable, Unwritten};
 pub use watchers::Watchers;
 
 /// Maximum number of applied log entries that the fan-out handles in one batch.

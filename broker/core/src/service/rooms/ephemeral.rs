@@ -6,15 +6,16 @@ use unibus_machine::is_ephemeral;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::ChunkWriter;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::request::{Audience, audiences};
+use unibus_proto::request::{DIRECT, REQUEST, addressee, is_marked, kind};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
-    Accepted, Delivery, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, StoredMessage,
-    delivery,
+    Accepted, Delivery, FindReplierRequest, FindReplierResponse, OutgoingMessage, PublishOutcome, PublishRequest,
+    PublishResponse, Reject, StoredMessage, delivery,
 };
 use unibus_raft_store::env::Env;
 
 use super::stream_rights::StreamRights;
+use crate::delivery::ephemeral::Route;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Outcome, Service};
@@ -34,15 +35,22 @@ impl<E: Env> Service<E> {
         let permit = &decision.permit;
         let refusals = self.check_ephemeral_messages(caller, permit, &request.messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
-        let mut writer = BurstWriter { room: permit.room, chunk: ChunkWriter::default(), count: 0, nodes_reached: 0 };
+        let mut writer = BurstWriter::new(permit.room);
         let mut outcomes = Vec::new();
         for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
-            if let Some(reject) = refusal.or_else(|| self.reject_if_replier_is_gone(permit, &message)) {
-                outcomes.push(PublishOutcome { first_number: number, count: 1, outcome: Some(Became::Reject(reject)) });
-                continue;
-            }
+            let route = match refusal.map_or_else(|| self.route_of(permit, &message), Err) {
+                Ok(route) => route,
+                Err(reject) => {
+                    outcomes.push(PublishOutcome {
+                        first_number: number,
+                        count: 1,
+                        outcome: Some(Became::Reject(reject)),
+                    });
+                    continue;
+                }
+            };
             let delivery = build_delivery((user, device), &request.producer_id, number, message, time_ms);
-            writer.push(self, &delivery.encode_to_vec());
+            writer.push(self, &delivery.encode_to_vec(), route);
             record_accepted(&mut outcomes, number);
         }
         writer.flush(self);
@@ -82,18 +90,26 @@ impl<E: Env> Service<E> {
         Ok(replica.view(|machine| machine.refusals(room, device, messages)))
     }
 
-    /// Rejects a direct question that no known subscriber would receive. The question is then sent nowhere, so its
-    /// requester may ask another replier even if this node's knowledge is out of date.
-    fn reject_if_replier_is_gone(&self, permit: &Permit, message: &OutgoingMessage) -> Option<Reject> {
-        let Audience::Replier(replier) = audiences(&message.headers).next()? else { return None };
-        if self.inner.ephemeral.reaches(permit.room, replier) {
-            return None;
+    /// Returns the nodes that get a message, or rejects a question that no known subscriber would receive. That question
+    /// is sent nowhere, so its requester may ask another replier even if this node's knowledge is out of date.
+    fn route_of(&self, permit: &Permit, message: &OutgoingMessage) -> Result<Route, Reject> {
+        let Some((REQUEST, id)) = kind(&message.headers) else { return Ok(Route::Everywhere) };
+        let Some(replier) = addressee(&message.headers) else { return Ok(Route::Everywhere) };
+        if let Some(route) = self.inner.ephemeral.route_to(permit.room, replier) {
+            // A question after a search also releases the offers of the other repliers.
+            return Ok(if is_marked(&message.headers, DIRECT, id) { route } else { Route::Everywhere });
         }
         let message = format!(
             "request to {}: replier {replier} is no longer subscribed, so nothing was sent; search for another replier",
             permit.row.subject
         );
-        Some(Reject::new(ErrorCode::Overloaded, message))
+        Err(Reject::new(ErrorCode::Overloaded, message))
+    }
+
+    /// Says whether a program serves the requests of a room, which may also be a stored one.
+    pub async fn find_replier(&self, caller: &Caller, request: FindReplierRequest) -> Outcome<FindReplierResponse> {
+        let permit = self.permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
+        Ok(FindReplierResponse { is_served: self.inner.ephemeral.is_served(permit.room) })
     }
 
     /// Returns the number of nodes that have confirmed which ephemeral rooms have subscribers on this node.
@@ -113,14 +129,21 @@ struct BurstWriter {
     room: RoomId,
     chunk: ChunkWriter,
     count: u32,
+    /// The route of all messages in `chunk`.
+    route: Route,
     nodes_reached: u32,
 }
 
 impl BurstWriter {
-    fn push<E: Env>(&mut self, service: &Service<E>, delivery: &[u8]) {
-        if self.count > 0 && self.chunk.bytes() + delivery.len() > CHUNK_BYTES {
+    fn new(room: RoomId) -> Self {
+        Self { room, chunk: ChunkWriter::default(), count: 0, route: Route::Everywhere, nodes_reached: 0 }
+    }
+
+    fn push<E: Env>(&mut self, service: &Service<E>, delivery: &[u8], route: Route) {
+        if route != self.route || self.chunk.bytes() + delivery.len() > CHUNK_BYTES {
             self.flush(service);
         }
+        self.route = route;
         self.chunk.push(delivery);
         self.count += 1;
     }
@@ -128,8 +151,8 @@ impl BurstWriter {
     fn flush<E: Env>(&mut self, service: &Service<E>) {
         if self.count > 0 {
             let bytes = std::mem::take(&mut self.chunk).finish();
-            let burst = Burst { room: self.room, count: std::mem::take(&mut self.count), bytes };
-            self.nodes_reached = self.nodes_reached.max(service.inner.ephemeral.send(&burst));
+            let burst = Burst::new(self.room, std::mem::take(&mut self.count), bytes);
+            self.nodes_reached = self.nodes_reached.max(service.inner.ephemeral.send(&burst, self.route));
         }
     }
 }

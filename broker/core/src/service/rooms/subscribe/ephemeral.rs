@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use unibus_machine::is_ephemeral;
+use unibus_proto::request::Selector;
 use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subscribe_response};
 use unibus_raft_store::env::Env;
 use unibus_raft_store::mutants;
@@ -11,7 +12,8 @@ use unibus_raft_store::mutants;
 use super::Subscription;
 use super::stream::to_subscribe_response;
 use crate::delivery::ephemeral::Listening;
-use crate::delivery::fanout::{Burst, CHUNK_BYTES};
+use crate::delivery::ephemeral::listeners::Listener;
+use crate::delivery::fanout::{Burst, CHUNK_BYTES, Unwritten};
 use crate::service::permit::Permit;
 use crate::service::{Failure, Outcome};
 
@@ -47,6 +49,22 @@ impl<E: Env> Subscription<E> {
         ephemeral.listen((permit.shard, permit.room), &self.user, self.selector, &self.mailbox).map(Some)
     }
 
+    /// Makes the subscriber known to all nodes if it is a replier of a stored room.
+    pub(super) fn announce_replier(&self, permit: &Permit) -> Outcome<Option<Listener>> {
+        match self.selector {
+            Some(Selector::Replier(replier)) if !is_ephemeral(&permit.row) => {
+                self.service.inner.ephemeral.announce(permit.room, replier, &self.mailbox).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Lets a direct question go back to its requester until the subscriber's connection writes. Without this call, it
+    /// counts as delivered once it is in a response.
+    pub fn return_unwritten(&mut self, unwritten: Arc<Unwritten>) {
+        self.unwritten = Some(unwritten);
+    }
+
     /// Queues ephemeral messages for the subscriber, if this node is up to date enough to check access (it holds the
     /// leases) and the user may still read the room.
     pub(super) fn deliver_burst(&mut self, burst: Burst) -> Outcome<()> {
@@ -68,6 +86,12 @@ impl<E: Env> Subscription<E> {
     }
 
     fn queue_burst(&mut self, burst: Burst, subject: Arc<str>) {
+        match (burst.returnable, &self.unwritten) {
+            (Some(question), Some(unwritten)) => unwritten.hold(question),
+            (Some(question), None) => question.mark_delivered(),
+            (None, _) => {}
+        }
+
         let (room_id, filled) = (burst.room.to_bytes(), self.last_batch_bytes + burst.bytes.len());
         if let Some(SubscribeResponse { item: Some(subscribe_response::Item::Ephemeral(last)) }) =
             self.pending_responses.back_mut()

@@ -28,7 +28,8 @@ use unibus_proto::v1::{
 use unibus_raft_store::env::{Env, InstantOf, now};
 
 use crate::delivery::ephemeral::Listening;
-use crate::delivery::fanout::{Item, Mailbox, Registration};
+use crate::delivery::ephemeral::listeners::Listener;
+use crate::delivery::fanout::{Item, Mailbox, Registration, Unwritten};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
@@ -56,6 +57,8 @@ pub struct Subscription<E: Env> {
     entries_max: Option<u64>,
     /// Restricts the messages of ephemeral rooms to those that are addressed to one requester or replier.
     selector: Option<Selector>,
+    /// The direct questions that the subscriber's connection has not written yet, if it reports its writes.
+    unwritten: Option<Arc<Unwritten>>,
     mailbox: Arc<Mailbox>,
     wake_receiver: mpsc::Receiver<()>,
     registration: Registration,
@@ -132,6 +135,8 @@ struct FollowedRoom<E: Env> {
     mode: DeliveryMode,
     /// The registration for the messages of an ephemeral room; `None` for a stored room.
     listening: Option<Listening<E>>,
+    /// The registration that makes a replier of a stored room known to all nodes.
+    announcement: Option<Listener>,
 }
 
 impl<E: Env> Service<E> {
@@ -167,6 +172,7 @@ impl<E: Env> Service<E> {
             until_end: request.until_end,
             entries_max,
             selector,
+            unwritten: None,
             mailbox,
             wake_receiver,
             registration,
@@ -232,7 +238,7 @@ impl<E: Env> Subscription<E> {
                 self.open_matching_rooms(resume).await?;
             }
         }
-        if self.rooms.values().any(|followed| followed.listening.is_some()) {
+        if self.rooms.values().any(|followed| followed.listening.is_some() || followed.announcement.is_some()) {
             self.service.inner.ephemeral.told().await;
         }
         Ok(())
@@ -378,6 +384,7 @@ impl<E: Env> Subscription<E> {
             return Err(self.too_many_rooms_failure());
         }
         let listening = self.listen(&permit).await?;
+        let announcement = self.announce_replier(&permit)?;
         let member_since = permit.member_since_sequence();
         let Permit { room, shard, row, .. } = permit;
         self.registration.follow(room);
@@ -394,6 +401,7 @@ impl<E: Env> Subscription<E> {
             member_since,
             mode: DeliveryMode::Behind,
             listening,
+            announcement,
         };
         self.rooms.insert(room, followed);
         self.rooms_behind.push_back(room);
