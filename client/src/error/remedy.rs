@@ -89,9 +89,9 @@ impl Error {
                 "raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user",
             ),
             _ if self.has(Reason::RoomFull) => for_each(
-                "retry once the room has space, or after its quota was raised",
-                "`unibusctl room info ROOM` shows the size and the quota; an admin of the cluster can raise it with: \
-                 unibusctl policy quota ROOM --room-bytes SIZE",
+                "retry once the room has space, or after its quota or limit was raised",
+                "`unibusctl room info ROOM` shows the size, the limits and the quota; raise a work queue's limit with \
+                 `unibusctl room update`, and a quota with: unibusctl policy quota ROOM --room-bytes SIZE",
             ),
             _ => return remedy_of_code(self.code),
         })
