@@ -13,18 +13,36 @@ use crate::Error;
 /// ephemeral room, was sent to the subscribers' nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
-    /// The message's sequence number in its room. It is 0 for a duplicate of a message so old that the room no longer
-    /// remembers its sequence.
+    /// The message's sequence number in its room. It is 0 for a delayed message, and for a duplicate of a message so
+    /// old that the room no longer remembers its sequence.
     pub sequence: Sequence,
     /// True if the message was already stored, by an earlier attempt or by an earlier run of a named producer.
     pub duplicate: bool,
     /// The time of the acknowledgement by the cluster's replicated clock, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// Number of voters in the room's shard; 0 for an ephemeral room.
+    /// Number of voters in the room's shard; 0 for an ephemeral room and for a delayed message.
     pub voters: u32,
     /// In an ephemeral room: the number of nodes with subscribers to which the message was sent. Such a room stores
     /// nothing, so `sequence` is always 0. `None` in other rooms.
     pub sent_to: Option<u32>,
+    /// Set if the message was published with a [delay](crate::Publication::with_delay).
+    pub delayed: Option<Delayed>,
+}
+
+/// A message that the cluster holds until its time has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Delayed {
+    /// The time at which the message is published, in milliseconds since the Unix epoch. For a duplicate it is the time
+    /// of the first message, or 0 if that one is suspended.
+    pub due_ms: u64,
+    pub(crate) tag: [u8; 8],
+}
+
+impl Delayed {
+    /// Returns the name under which the message waits among the room's schedules. Removing that schedule cancels it.
+    pub fn name(&self) -> String {
+        format!("pub-{}", hex::encode(self.tag))
+    }
 }
 
 /// A future that resolves to the acknowledgement of a message that was sent.

@@ -1,4 +1,4 @@
-//! The checking stage: gives messages with ids their [verdict](super::verdict) once the nodes have answered them.
+//! The checking stage: gives messages with ids their [verdict](crate::rpc::verdict) once the nodes have answered them.
 //!
 //! Pipelined messages pass through a task, which compares all answered duplicates in one round trip.
 
@@ -10,8 +10,8 @@ use unibus_proto::code::Outcome;
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, PRODUCER_WINDOW};
 
 use super::publisher::into_batch_error;
-use super::verdict::{CheckedAcks, reused_id_error, verdict_on_new_id};
 use crate::message::ack::AckFuture;
+use crate::rpc::verdict::{CheckedAcks, reused_id_error, verdict_on_new_id};
 use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Receipt, RoomPublisher};
 
 /// Maximum number of messages that wait for their verdict. It is what the earlier stages hold, so that only slow

@@ -10,9 +10,9 @@ use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, FoundId};
 
-use super::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::e2e::Sealer;
 use crate::e2e::digest::hash_messages;
+use crate::rpc::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::transport::unary::unary;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Received, RoomPublisher};
 
@@ -145,8 +145,14 @@ impl RoomPublisher {
     async fn acknowledge_as_duplicates(&self, stored: Vec<u64>, count: usize) -> Result<Vec<Ack>, Error> {
         let time_ms = self.client.node_time_ms().await?;
         let last = stored.last().copied().unwrap_or(0);
-        let duplicate =
-            |sequence| Ack { sequence: Sequence(sequence), duplicate: true, time_ms, voters: 0, sent_to: None };
+        let duplicate = |sequence| Ack {
+            sequence: Sequence(sequence),
+            duplicate: true,
+            time_ms,
+            voters: 0,
+            sent_to: None,
+            delayed: None,
+        };
         Ok(stored.into_iter().chain(iter::repeat(last)).take(count).map(duplicate).collect())
     }
 

@@ -229,6 +229,7 @@ fn resolve_receipts(batch: Vec<QueuedMessage>, response: &PublishResponse) {
                 time_ms: response.time_ms,
                 voters: 0,
                 sent_to: Some(accepted.nodes),
+                delayed: None,
             }),
             Some(MessageOutcome::Reject(reject)) => Err(Error::from_reject(&reject)),
             _ => Err(Error::new(ErrorCode::VersionSkew, "publish: the node's response lacks the result of a message")),

@@ -8,10 +8,10 @@ use unibus_proto::v1::Upload;
 
 use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
-use super::verdict::CheckedAcks;
 use crate::e2e::AckFuture;
 use crate::e2e::digest::{ContentHash, hash_messages};
 use crate::message::outgoing::Outgoing;
+use crate::rpc::verdict::CheckedAcks;
 use crate::{Ack, Error, Message, MessageId, RoomPublisher};
 
 #[compiled_once]

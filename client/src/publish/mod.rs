@@ -17,11 +17,12 @@
 //! Applications use `outbox.rs`, which replaces a publisher that has failed, or `room_publisher.rs`, which stops.
 //! `publisher.rs` opens the pipeline behind them. `ids.rs` and
 //! `compare.rs` handle message ids, `resume.rs` and `earlier.rs` continue an earlier run, and `repeat.rs` compares
-//! with it. `verdict.rs` warns of skipped messages, and `signer.rs` signs.
+//! with it. `signer.rs` signs. `delayed.rs` hands a delayed message to the room's state instead of the pipeline.
 
 mod actor;
 pub(crate) mod checking;
 pub(crate) mod compare;
+mod delayed;
 mod earlier;
 pub(crate) mod ephemeral;
 mod feed;
@@ -39,5 +40,4 @@ pub(crate) mod room_publisher;
 mod sealing;
 mod signer;
 pub(crate) mod stream;
-pub(crate) mod verdict;
 mod window;

@@ -467,10 +467,11 @@ impl Draft {
     }
 }
 
-async fn submit(
-    publisher: &mut RoomPublisher,
-    Publication { message, id, ttl }: Publication,
-) -> Result<CheckedFuture, Error> {
+async fn submit(publisher: &mut RoomPublisher, mut publication: Publication) -> Result<CheckedFuture, Error> {
+    if let Some(due) = publication.due.take() {
+        return Box::pin(publisher.submit_delayed(publication, due)).await;
+    }
+    let Publication { message, id, ttl, .. } = publication;
     publisher.set_ttl(ttl)?;
     Ok(match id {
         Some(id) => Box::pin(publisher.submit_checked(vec![(id, message)])).await?.remove(0),

@@ -1,4 +1,4 @@
-//! Gives the messages that an earlier run of a named producer has published their [verdict](super::verdict), by reading
+//! Gives the messages that an earlier run of a named producer has published their [verdict](crate::rpc::verdict), by reading
 //! the stored ones.
 
 use std::slice;
@@ -8,7 +8,7 @@ use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::PRODUCER_WINDOW;
 
 use super::compare::StoredMessages;
-use super::verdict::RepeatKey;
+use crate::rpc::verdict::RepeatKey;
 use crate::{Client, Comparison, Error, ErrorCode, Message, RoomPublisher};
 
 /// The messages that earlier runs of a producer have published, with which a repeated run compares its input.

@@ -9,6 +9,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1;
 
 use super::checking::Unchecked;
+use super::delayed::DelayedWrites;
 use super::pending::PendingPublishes;
 use super::queue::Series;
 use crate::bus::{Unibus, parse_subject};
@@ -41,6 +42,7 @@ pub struct RoomPublisher {
     pub(super) keeps_protocol_headers: bool,
     /// The queue of the checking stage, whose task starts with the first pipelined message that has an id.
     pub(super) checking: OnceLock<mpsc::Sender<Unchecked>>,
+    pub(super) delayed: Arc<DelayedWrites>,
 }
 
 #[compiled_once]
@@ -103,6 +105,7 @@ impl Unibus {
             pending,
             keeps_protocol_headers,
             checking: OnceLock::new(),
+            delayed: Arc::new(DelayedWrites::new(self.keys.clone())),
         })
     }
 }
@@ -119,6 +122,7 @@ impl RoomPublisher {
             ttl: self.ttl,
             keeps_protocol_headers: self.keeps_protocol_headers,
             checking: OnceLock::new(),
+            delayed: self.delayed.clone(),
         }
     }
 
@@ -198,7 +202,11 @@ impl RoomPublisher {
     /// # }
     /// ```
     pub async fn send(&self, message: impl Into<Publication>) -> Result<Ack, Error> {
-        let Publication { message, id, ttl } = message.into();
+        let mut publication = message.into();
+        if let Some(due) = publication.due.take() {
+            return Ok(Box::pin(self.send_delayed(publication, due)).await?.0);
+        }
+        let Publication { message, id, ttl, .. } = publication;
         if ttl.is_none() {
             return self.send_message(id, message).await;
         }

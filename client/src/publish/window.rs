@@ -364,6 +364,7 @@ impl Window {
                 time_ms: response.time_ms,
                 voters: response.voters,
                 sent_to: None,
+                delayed: None,
             };
             match &became.outcome {
                 Some(MessageOutcome::Stored(stored)) => {

@@ -14,3 +14,4 @@ pub(crate) mod signing;
 pub(crate) mod spare_admin;
 pub(crate) mod status;
 pub(crate) mod succession;
+pub(crate) mod verdict;

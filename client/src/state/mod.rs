@@ -22,6 +22,7 @@
 mod browse;
 pub(crate) mod calls;
 mod cron;
+mod delayed;
 mod entry;
 mod error;
 mod lock;
@@ -41,7 +42,7 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::subject::Subject;
 pub use unibus_proto::v1::{Fence, StateKind};
-use unibus_proto::v1::{GetStateRequest, StateEntry};
+use unibus_proto::v1::{GetStateRequest, Room, StateEntry};
 
 pub use browse::{EntryPage, History};
 pub use entry::Entry;
@@ -109,8 +110,13 @@ impl RoomState {
     /// lack them. Programs call [`Unibus::state`](crate::Unibus::state) instead.
     #[doc(hidden)]
     pub async fn open(sealer: Sealer, subject: &Subject) -> Result<Self, Error> {
+        let found = sealer.client().room(subject).await?;
+        Self::open_found(sealer, subject, &found).await
+    }
+
+    /// Like [`open`](Self::open), for a room that was looked up already.
+    pub(crate) async fn open_found(sealer: Sealer, subject: &Subject, found: &Room) -> Result<Self, Error> {
         let client = sealer.client().clone();
-        let found = client.room(subject).await?;
         if !found.policy.is_some_and(|policy| policy.persist) {
             let message =
                 format!("room {subject} is ephemeral, and stores no keys, locks or schedules; use a stored room");
@@ -121,7 +127,7 @@ impl RoomState {
         let shard = GroupId(found.shard);
         client.core.nodes().note_leader(shard, found.leader);
 
-        let seals = Box::pin(sealer.state_sealer(subject, &found)).await?;
+        let seals = Box::pin(sealer.state_sealer(subject, found)).await?;
         let inner = SharedRoomState {
             client,
             subject: subject.clone(),
@@ -237,7 +243,7 @@ impl RoomState {
     }
 
     /// Schedules a message that the cluster publishes later, once or repeatedly. It replaces a schedule of the same
-    /// name.
+    /// name. A single message needs no name if it is published with a [delay](crate::Publication::with_delay).
     pub fn schedule(&self, name: &str, when: When, body: impl Into<Bytes>) -> Write {
         Write::new(self.clone(), StateKind::Schedule, name, Some(body.into())).with_times(when)
     }

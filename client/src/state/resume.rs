@@ -1,5 +1,6 @@
 //! Signs stored schedules again, which resumes them and makes this device their author.
 
+use futures::{StreamExt, stream};
 use unibus_macros::compiled_once;
 use unibus_proto::v1::StateKind;
 use unibus_proto::v1::timetable::Times;
@@ -10,6 +11,8 @@ use crate::{Error, ErrorCode, Handover};
 /// Maximum difference in milliseconds between the time at which a schedule is signed and the time from which it may
 /// fire. Readers tolerate the same clock skew when they verify the schedule's messages.
 pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
+/// Number of schedules that are signed again at once, so that their writes share fsyncs.
+const CONCURRENT_PUTS: usize = 128;
 
 #[compiled_once]
 impl RoomState {
@@ -37,9 +40,11 @@ impl RoomState {
     /// error that concerns the whole room.
     #[doc(hidden)]
     pub async fn sign_all_again(&self, schedules: Vec<Entry>, done: &mut Handover) -> Result<(), Error> {
-        for schedule in schedules {
-            match self.sign_again(&schedule).await {
-                Ok(_) => done.schedules.push((self.subject().clone(), schedule.name)),
+        let sign = |schedule: Entry| async move { (self.sign_again(&schedule).await, schedule.name) };
+        let mut results = stream::iter(schedules).map(sign).buffered(CONCURRENT_PUTS);
+        while let Some((result, name)) = results.next().await {
+            match result {
+                Ok(_) => done.schedules.push((self.subject().clone(), name)),
                 // It has fired or was removed meanwhile.
                 Err(StateError::ConditionFailed { revision: 0, .. }) => {}
                 Err(StateError::Failed(error)) if error.code != ErrorCode::Invalid => return Err(error),

@@ -6,18 +6,15 @@ use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{Calendar, Timetable};
 
 use super::{cron, zone};
+use crate::message::publication::millis_rounded_up;
 use crate::{Error, ErrorCode};
 
 /// The times at which a schedule fires.
 #[derive(Clone, Debug, PartialEq)]
 pub struct When(pub(super) Timetable);
 
-pub(super) fn millis_rounded_up(duration: Duration) -> u64 {
-    duration.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
-}
-
 impl When {
-    fn of(times: Times) -> Self {
+    pub(crate) fn of(times: Times) -> Self {
         Self(Timetable { times: Some(times) })
     }
 

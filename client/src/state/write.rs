@@ -14,11 +14,12 @@ use unibus_proto::v1::{
 use unibus_proto::validate::check_write;
 
 use super::resume::CLOCK_SKEW_MAX_MS;
-use super::when::{millis_rounded_up, stable_description};
+use super::when::stable_description;
 use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
-use crate::publish::verdict::{reused_id_error, verdict_on_new_id};
+use crate::message::publication::millis_rounded_up;
+use crate::rpc::verdict::{reused_id_error, verdict_on_new_id};
 use crate::{Comparison, Error, ErrorCode, Message, MessageId};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
@@ -35,6 +36,8 @@ pub struct Write {
     body: Option<Bytes>,
     ttl: Option<Duration>,
     id: Option<MessageId>,
+    /// True if the name stands for the id, so that an entry with this name is an earlier put of the same message.
+    is_named_by_id: bool,
 }
 
 /// The result of a write.
@@ -60,7 +63,16 @@ impl Write {
         let room_id = state.inner.room.to_bytes();
         let request =
             WriteStateRequest { room_id, kind: kind.into(), name: name.into(), ..WriteStateRequest::default() };
-        Self { state, request, terms: StateTerms::default(), headers: Vec::new(), body, ttl: None, id: None }
+        Self {
+            state,
+            request,
+            terms: StateTerms::default(),
+            headers: Vec::new(),
+            body,
+            ttl: None,
+            id: None,
+            is_named_by_id: false,
+        }
     }
 
     pub(super) fn with_times(mut self, when: When) -> Self {
@@ -129,6 +141,11 @@ impl Write {
         self.request.id = Some(id.0.clone());
         self.id = Some(id);
         self
+    }
+
+    /// Gives the put of a delayed message the id from which its name was derived. It never replaces a waiting message.
+    pub(super) fn named_by_id(self, id: MessageId) -> Self {
+        Self { is_named_by_id: true, ..self.id(id).if_absent() }
     }
 
     /// If a header says which message the scheduled message replies to, checks that no restore has lost that message,
@@ -243,7 +260,7 @@ impl Write {
             };
             match attempt.await {
                 // Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
-                Err(error) if error.code == ErrorCode::EpochStale => match seals.renew(renewals).await {
+                Err(error) if error.code == ErrorCode::EpochStale => match seals.renew(&terms, renewals).await {
                     Err(error) if error.code != ErrorCode::EpochStale => {
                         return Err(error.without_effect());
                     }
@@ -273,20 +290,17 @@ impl Write {
 
 impl RoomState {
     /// Returns the verdict on a write of the entry `name` that has an id, and acts on it. `duplicate` is the nodes'
-    /// comparison if they knew the id.
-    async fn judge_write(
+    /// comparison if they knew the id, and `ids_reach_ms` the time for which they remember every id.
+    fn judge_write(
         &self,
         name: &str,
         id: &MessageId,
         duplicate: Option<Comparison>,
+        ids_reach_ms: u64,
     ) -> Result<Option<Comparison>, Error> {
-        let client = &self.inner.client;
-        let content = match duplicate {
-            Some(content) => Some(content),
-            // The write is applied even if the lookup fails.
-            None => verdict_on_new_id(client.room(self.room_id()).await.map_or(0, |room| room.ids_reach_ms)),
-        };
-        client.accept_verdict(self.room_id(), id, duplicate.is_some(), content, || self.describe_schedule(name))
+        let content = duplicate.or(verdict_on_new_id(ids_reach_ms));
+        let describe = || self.describe_schedule(name);
+        self.inner.client.accept_verdict(self.room_id(), id, duplicate.is_some(), content, describe)
     }
 
     fn describe_schedule(&self, name: &str) -> String {
@@ -348,6 +362,8 @@ impl IntoFuture for Write {
             let state = self.state.clone();
             let is_put = self.body.is_some();
             let id = self.id.clone();
+            let repeat = self.body.clone().filter(|_| self.is_named_by_id);
+            let repeat = repeat.map(|body| Message { headers: self.headers.clone(), body });
             let answer = self.send_for_decision().await?;
             let revision = answer.revision;
             match answer.outcome() {
@@ -359,12 +375,15 @@ impl IntoFuture for Write {
                         state.warn_of_removed_expiry(&name);
                     }
                     let content = match &id {
-                        Some(id) => state.judge_write(&name, id, duplicate).await?,
+                        Some(id) => state.judge_write(&name, id, duplicate, answer.ids_reach_ms)?,
                         None => None,
                     };
                     Ok(Written { revision, due_ms, duplicate, content, has_removed_expiry })
                 }
-                WriteOutcome::ConditionFailed => Err(StateError::ConditionFailed { name, revision }),
+                WriteOutcome::ConditionFailed => match id.zip(repeat).filter(|_| revision > 0) {
+                    Some((id, repeat)) => Box::pin(state.judge_repeat_of_waiting(&name, revision, &id, repeat)).await,
+                    None => Err(StateError::ConditionFailed { name, revision }),
+                },
                 WriteOutcome::LockLost => Err(StateError::LockLost { name: lock.unwrap_or_default() }),
                 _ => Err(unexpected_outcome_error(&answer)),
             }

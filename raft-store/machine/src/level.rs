@@ -87,3 +87,5 @@ pub const FULL_QUEUES_LEVEL: u32 = 15;
 /// The feature level from which a consumer's name is unique in its room, a consumer outlasts its creator's access, and one
 /// worker gets at most half of a consumer's leases.
 pub const QUEUE_NAMES_LEVEL: u32 = 15;
+/// The feature level from which a keyring of delayed messages records the first of them.
+pub const DELAY_KEYRINGS_LEVEL: u32 = 15;

@@ -100,6 +100,7 @@ impl KeyRecord {
             time_ms: self.time_ms,
             voters: 0,
             sent_to: None,
+            delayed: None,
         };
         (self.first > 0).then(|| Published {
             first: ack(self.first),

@@ -169,7 +169,8 @@ impl Room {
         let finish = async {
             let file = Box::pin(writer.finish()).await?;
             let duplicate = file.duplicate.is_some();
-            let ack = Ack { sequence: file.sequence, duplicate, time_ms: now_ms(), voters: 0, sent_to: None };
+            let ack =
+                Ack { sequence: file.sequence, duplicate, time_ms: now_ms(), voters: 0, sent_to: None, delayed: None };
             Ok(Published { first: ack, last: ack, content: file.content, keeps_first })
         };
         let Some(key) = new_key else { return finish.await };

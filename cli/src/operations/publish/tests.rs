@@ -9,7 +9,7 @@ use super::*;
 use crate::base::exit::{Exit, Happened};
 
 fn ack(sequence: u64, duplicate: bool) -> Ack {
-    Ack { sequence: Sequence(sequence), duplicate, time_ms: 1, voters: 3, sent_to: None }
+    Ack { sequence: Sequence(sequence), duplicate, time_ms: 1, voters: 3, sent_to: None, delayed: None }
 }
 
 fn tally(acks: impl IntoIterator<Item = Ack>) -> Tally {
@@ -77,7 +77,7 @@ fn a_stored_line_without_a_check_is_not_counted_as_dropped() {
 }
 
 fn sent(nodes: u32) -> Ack {
-    Ack { sequence: Sequence(0), duplicate: false, time_ms: 1, voters: 0, sent_to: Some(nodes) }
+    Ack { sequence: Sequence(0), duplicate: false, time_ms: 1, voters: 0, sent_to: Some(nodes), delayed: None }
 }
 
 #[test]

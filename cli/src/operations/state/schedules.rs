@@ -28,8 +28,8 @@ pub const ZONE_RULES_REPLACED: &str = "this machine's rules for the time zone re
 /// A request to create or replace a schedule.
 #[derive(Clone)]
 pub struct PutSchedule {
-    /// The name of the schedule.
-    pub name: String,
+    /// The name of the schedule; `None` for a delayed message, which the SDK names.
+    pub name: Option<String>,
     /// The times at which the schedule publishes.
     pub rule: TimingRule,
     /// The body of the scheduled messages.
@@ -47,16 +47,13 @@ pub struct PutSchedule {
 impl PutSchedule {
     /// Creates a request without headers, id or conditions.
     pub fn new(name: impl Into<String>, rule: TimingRule, body: impl Into<Bytes>) -> Self {
+        Self { name: Some(name.into()), ..Self::delayed(rule, body) }
+    }
+
+    /// Like [`new`](Self::new), for a delayed message.
+    pub fn delayed(rule: TimingRule, body: impl Into<Bytes>) -> Self {
         let conditions = Conditions::default();
-        Self {
-            name: name.into(),
-            rule,
-            body: body.into(),
-            headers: Vec::new(),
-            id: None,
-            conditions,
-            accepts_past: false,
-        }
+        Self { name: None, rule, body: body.into(), headers: Vec::new(), id: None, conditions, accepts_past: false }
     }
 }
 
@@ -127,14 +124,25 @@ pub async fn put(source: StateSource<'_>, input: PutSchedule, is_strict: bool) -
     }
 
     let put = |state: RoomState| {
-        let put = conditions.add_to(state.schedule(&name, when.clone(), body.clone()));
-        let put = headers.iter().fold(put, |put, (name, value)| put.header(name, value));
-        let put = id.iter().cloned().fold(put, Write::id);
-        let comparison = replaces_zone_rules(state, &name, &when);
-        async move { Ok::<_, StateError>((comparison.await?, put.await?)) }
+        let (name, put) = match &name {
+            Some(name) => {
+                let put = state.schedule(name, when.clone(), body.clone());
+                (name.clone(), id.iter().cloned().fold(put, Write::id))
+            }
+            None => {
+                let (delayed, put) = state.prepare_delayed(when.clone(), body.clone(), id.clone());
+                (delayed.name(), put)
+            }
+        };
+        let put = headers.iter().fold(conditions.add_to(put), |put, (name, value)| put.header(name, value));
+        let when = &when;
+        async move { Ok::<_, StateError>((replaces_zone_rules(state, &name, when).await?, put.await?, name)) }
     };
-    let step = format!("put schedule {name:?} into {}", source.subject());
-    let (has_other_rules, written) = match (source.call(step, put).await, past) {
+    let step = match &name {
+        Some(name) => format!("put schedule {name:?} into {}", source.subject()),
+        None => format!("publish to {} later", source.subject()),
+    };
+    let (has_other_rules, written, name) = match (source.call(step, put).await, past) {
         (Err(refused), Some(refusal)) if refused.conflicting_revision().is_some() => return Err(refusal.into()),
         (called, _) => called?,
     };

@@ -20,6 +20,11 @@ struct PublishResult {
     duplicate: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     content: Option<&'static str>,
+    /// The name of the schedule as which a delayed message waits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedule: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_ms: Option<u64>,
 }
 
 /// Queues a message behind the earlier messages for the same room. Its result goes to `replies`.
@@ -56,6 +61,12 @@ fn take_publication(request: &mut Publish, body: Bytes) -> Result<Publication, E
     }
 
     let publication = message.with_ttl(request.ttl_ms.map(Duration::from_millis));
+    let publication = match (request.delay_ms, request.at_ms) {
+        (None, None) => publication,
+        (Some(delay_ms), None) => publication.with_delay(Duration::from_millis(delay_ms)),
+        (None, Some(time_ms)) => publication.with_due_time(time_ms),
+        (Some(_), Some(_)) => return Err(invalid_error("publish: found both `delay` and `at`; leave one out")),
+    };
     match (request.id.take().map(MessageId::new), request.keep_first == Some(true)) {
         (Some(id), true) => Ok(publication.with_id(id.keep_first())),
         (Some(id), false) => Ok(publication.with_id(id)),
@@ -66,6 +77,12 @@ fn take_publication(request: &mut Publish, body: Bytes) -> Result<Publication, E
 
 fn result_frame(answer: Answer) -> Result<Frame, Error> {
     let (ack, content) = answer?;
-    let content = content.map(Comparison::as_str);
-    Ok(Frame::of(&PublishResult { sequence: ack.sequence.0, time_ms: ack.time_ms, duplicate: ack.duplicate, content }))
+    Ok(Frame::of(&PublishResult {
+        sequence: ack.sequence.0,
+        time_ms: ack.time_ms,
+        duplicate: ack.duplicate,
+        content: content.map(Comparison::as_str),
+        schedule: ack.delayed.map(|delayed| delayed.name()),
+        due_ms: ack.delayed.map(|delayed| delayed.due_ms).filter(|due_ms| *due_ms > 0),
+    }))
 }

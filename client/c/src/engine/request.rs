@@ -62,6 +62,10 @@ pub struct Publish {
     /// True if other content under `id` is acknowledged as a duplicate, and is no error.
     pub keep_first: Option<bool>,
     pub ttl_ms: Option<u64>,
+    /// The time for which the cluster holds the message.
+    pub delay_ms: Option<u64>,
+    /// The time until which the cluster holds the message, in milliseconds since the Unix epoch.
+    pub at_ms: Option<u64>,
     /// The position of the message to which this one replies.
     pub reply_to: Option<String>,
     pub traceparent: Option<String>,

@@ -13,10 +13,11 @@ use ring::hkdf;
 use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
-use unibus_proto::state::{Place, SCHEDULE_KEYRING_MARK};
+use unibus_proto::state::{DELAY_KEYRING_MARK, Place, SCHEDULE_KEYRING_MARK};
+use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
-    self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StoredKeyring, Wrap,
-    WrappedSecret,
+    self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StateTerms,
+    StoredKeyring, Wrap, WrappedSecret,
 };
 use unibus_trust::{ReaderKey, VerifiedKeyring, verify_keyring};
 use vodozemac::Curve25519PublicKey;
@@ -30,6 +31,7 @@ use crate::error::refusal::Refusal;
 
 const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
+const HOUR_MS: u64 = 3_600_000;
 
 /// The 32-byte secret of a keyring, from which its encryption keys are derived. It is zeroed when dropped.
 pub(crate) type KeyringSecret = Zeroizing<[u8; 32]>;
@@ -62,9 +64,34 @@ fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTer
     derive_secret(identity.device_key.as_bytes(), &[&cluster.0, &terms.encode_to_vec()])
 }
 
-/// Returns the public inputs from which a separate keyring is derived for the schedule `name` with this `body`. Their
-/// `audience_hash` depends on the body, but only this device can compute it, so nobody can use it to confirm a guess of
-/// the body.
+/// Returns the middle of the period in which a delayed message is due, in milliseconds since the Unix epoch. Returns
+/// `None` for the terms of any other entry.
+///
+/// The delayed messages of a period share a keyring, which a member who joins after the first of them is not given.
+/// Short periods therefore leave few messages closed to that member, and long ones need few keyrings. A period lasts an
+/// hour, or up to a quarter of the delay, so that about 60 keyrings cover ten years.
+pub(crate) fn delay_period(terms: &StateTerms) -> Option<u64> {
+    let delay_ms = match terms.timetable.as_ref()?.times.as_ref()? {
+        Times::AfterMs(delay_ms) => *delay_ms,
+        Times::AtMs(time_ms) => time_ms.saturating_sub(terms.signed_ms),
+        Times::EveryMs(_) | Times::Calendar(_) => return None,
+    };
+    let length_ms = HOUR_MS << (delay_ms / HOUR_MS / 4).max(1).ilog2();
+    let start_ms = terms.signed_ms.saturating_add(delay_ms) / length_ms * length_ms;
+    Some(start_ms.saturating_add(length_ms / 2))
+}
+
+/// Returns the public inputs from which the keyring of this device's delayed messages in a [period](delay_period) is
+/// derived.
+pub(crate) fn derive_delay_terms(of_state: &KeyringTerms, period: u64) -> KeyringTerms {
+    let hash = sha256(&[&of_state.audience_hash[..], &period.to_be_bytes()].concat());
+    let audience_hash = [DELAY_KEYRING_MARK, &hash[DELAY_KEYRING_MARK.len()..]].concat().into();
+    KeyringTerms { audience_hash, ..of_state.clone() }
+}
+
+/// Returns the public inputs from which a separate keyring is derived for the repeating schedule `name` with this
+/// `body`. Their `audience_hash` depends on the body, but only this device can compute it, so nobody can use it to
+/// confirm a guess of the body.
 pub(crate) fn derive_schedule_terms(
     identity: &Identity,
     of_state: &KeyringTerms,
@@ -255,5 +282,26 @@ impl Keyring {
             (agrees && id == session_id).then_some(session)
         };
         open().ok_or(Refusal::BadCert)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    fn period_of(times: Times) -> Option<u64> {
+        let timetable = Some(v1::Timetable { times: Some(times) });
+        delay_period(&StateTerms { timetable, signed_ms: 500_000 * HOUR_MS, ..StateTerms::default() })
+    }
+
+    #[test]
+    fn the_delays_of_ten_years_share_a_few_keyrings() {
+        let periods: BTreeSet<_> = (0..87_600).map(|hours| period_of(Times::AfterMs(hours * HOUR_MS))).collect();
+        assert!((50..80).contains(&periods.len()), "{} periods", periods.len());
+        assert_eq!(period_of(Times::AtMs(1)), period_of(Times::AfterMs(HOUR_MS - 1)));
+        assert_eq!(period_of(Times::AfterMs(25 * HOUR_MS)), Some(500_026 * HOUR_MS));
+        assert_eq!(period_of(Times::EveryMs(HOUR_MS)), None);
     }
 }

@@ -1,13 +1,13 @@
 //! Seals and opens the keys, locks and schedules of encrypted and signed rooms. The protocol is in
 //! `docs/internals/state.md`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use unibus_proto::id::{Handle, RoomId};
-use unibus_proto::limits::KEYRINGS_PER_DAY_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::Place;
 use unibus_proto::subject::Subject;
@@ -16,7 +16,7 @@ use unibus_trust::{ReaderKey, Roster, verify_bundle};
 
 use crate::e2e::keyrings::Keyrings;
 use crate::e2e::keyrings::giving::SharedState;
-use crate::e2e::keyrings::keyring::{Keyring, derive_schedule_terms};
+use crate::e2e::keyrings::keyring::{Keyring, delay_period, derive_delay_terms, derive_schedule_terms};
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::keyrings::tickets::KeyringReader;
 use crate::error::refusal::Refusal;
@@ -26,6 +26,9 @@ use crate::trust::rosters;
 use crate::trust::verifier::{LookupPurpose, Verifier};
 use crate::{Error, ErrorCode};
 
+/// Maximum number of keyrings for delayed messages that a writer keeps derived. It is twice what ten years need.
+const DELAY_KEYRINGS_MAX: usize = 128;
+
 /// A verified key, lock or schedule: its plaintext body, and the user key of its author.
 pub(super) struct VerifiedEntry {
     /// The fingerprint of the user key that vouches for the signing device.
@@ -34,11 +37,16 @@ pub(super) struct VerifiedEntry {
     pub body: Bytes,
 }
 
-/// The keyring with which this device encrypts a room's key-value entries, locks and schedules, together with the
-/// keyring's readers. The keyring is not uploaded before a write, because the nodes usually have it already. If they do
-/// not, they refuse the write.
+/// The keyrings with which this device encrypts a room's key-value entries, locks and schedules, together with their
+/// readers. A keyring is not uploaded before a write, because the nodes usually have it already. If they do not, they
+/// refuse the write.
 struct StateWriter {
-    keyring: Keyring,
+    keyring: Arc<Keyring>,
+    /// The keyrings of delayed messages, by [period](delay_period). They are apart from `keyring`, which every later
+    /// member gets.
+    delay_keyrings: parking_lot::Mutex<BTreeMap<u64, Arc<Keyring>>>,
+    /// The ids of the keyrings that this program has stored for these readers.
+    stored: parking_lot::Mutex<BTreeSet<[u8; 32]>>,
     readers: Vec<ReaderKey>,
     /// True if the room shared its history when this keyring was made, so that later members may read what it encrypts.
     shares_history: bool,
@@ -121,9 +129,10 @@ impl StateSealer {
         let mut content = StateContent { body, ..StateContent::default() };
         if self.is_encrypted {
             let writer = self.current_state_writer().await?;
-            let keyring = match kind == StateKind::Schedule && !writer.shares_history {
-                true => &self.store_schedule_keyring(&writer, name, &content.body).await?,
-                false => &writer.keyring,
+            let repeats = terms.timetable.as_ref().is_some_and(|timetable| timetable.repeats());
+            let keyring = match repeats && !writer.shares_history {
+                true => self.store_schedule_keyring(&writer, name, &content.body).await?.into(),
+                false => self.shared_keyring(&writer, &terms)?,
             };
             terms.keyring_id = Bytes::copy_from_slice(&keyring.id());
             content.body = keyring.seal_entry(place, &content.body, random(&client.core.platform));
@@ -138,23 +147,30 @@ impl StateSealer {
         Ok(content)
     }
 
-    /// Derives a keyring that encrypts only one schedule, and stores it on the nodes. New members get the keyrings of
-    /// all current schedules. With one keyring for all, they could also decrypt the messages that other schedules
-    /// published before they joined.
+    /// Returns the keyring that an entry with these terms shares with others.
+    fn shared_keyring(&self, writer: &StateWriter, terms: &StateTerms) -> Result<Arc<Keyring>, Error> {
+        let Some(period) = delay_period(terms) else { return Ok(writer.keyring.clone()) };
+        let mut derived = writer.delay_keyrings.lock();
+        if let Some(keyring) = derived.get(&period) {
+            return Ok(keyring.clone());
+        }
+
+        let terms = derive_delay_terms(writer.keyring.terms(), period);
+        let keyring = Arc::new(self.keyrings.derive_keyring(self.room, terms, 0)?);
+        if derived.len() >= DELAY_KEYRINGS_MAX {
+            derived.pop_first();
+        }
+        derived.insert(period, keyring.clone());
+        Ok(keyring)
+    }
+
+    /// Derives a keyring that encrypts only one repeating schedule, and stores it on the nodes. New members get the
+    /// keyrings of all such schedules. With one keyring for all, they could also decrypt the messages that other
+    /// schedules published before they joined.
     async fn store_schedule_keyring(&self, writer: &StateWriter, name: &str, body: &[u8]) -> Result<Keyring, Error> {
         let terms = derive_schedule_terms(self.verifier.client().identity(), writer.keyring.terms(), name, body);
         let keyring = self.keyrings.derive_keyring(self.room, terms, 0)?;
-        self.keyrings.put_keyring(&keyring, &writer.readers).await.map_err(|error| {
-            if error.code != ErrorCode::QuotaExceeded {
-                return error;
-            }
-            let message = format!(
-                "schedule {name:?} needs a keyring of its own, of which a user may store {KEYRINGS_PER_DAY_MAX} a day in a \
-                 room that does not share its history (--share-history is off): {}",
-                error.message
-            );
-            Error { message, ..error }
-        })?;
+        self.keyrings.put_keyring(&keyring, &writer.readers).await?;
         self.keyrings.back_up_keyring(&keyring).await;
         Ok(keyring)
     }
@@ -211,31 +227,48 @@ impl StateSealer {
         let keyring =
             self.keyrings.derive_keyring(self.room, KeyringTerms { is_for_state: true, ..audience.terms }, 0)?;
         let shares_history = state.rooms[self.room].policy().share_history;
-        Ok(Arc::new(StateWriter { keyring, readers: audience.state_readers, shares_history }))
+        Ok(Arc::new(StateWriter {
+            keyring: keyring.into(),
+            delay_keyrings: Default::default(),
+            stored: Default::default(),
+            readers: audience.state_readers,
+            shares_history,
+        }))
     }
 
-    /// Returns how often [`renew`](Self::renew) has stored a new keyring.
+    /// Returns how often [`renew`](Self::renew) has read the readers again.
     pub fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 
     /// Prepares for another attempt after the nodes have refused a write with `EPOCH_STALE`, by storing a new keyring
-    /// or reading the roster. `renewals_before` is the value of [`renewals`](Self::renewals) when the write was sealed:
-    /// if a concurrent write has renewed the keyring since, nothing is done.
-    pub async fn renew(&self, renewals_before: u64) -> Result<(), Error> {
+    /// for its `terms` or reading the roster. `renewals_before` is the value of [`renewals`](Self::renewals) when the
+    /// write was sealed: if a concurrent write has read the readers since, they are not read again.
+    pub async fn renew(&self, terms: &StateTerms, renewals_before: u64) -> Result<(), Error> {
         let mut writer = self.writer.lock().await;
         let mut state = self.state.lock().await;
         if !self.is_encrypted {
             return self.verifier.read_roster(&mut state.rooms, self.room).await;
         }
-        if self.renewals() != renewals_before {
+
+        let renewed = writer.clone().filter(|_| self.renewals() != renewals_before);
+        let is_first = renewed.is_none();
+        let renewed = match renewed {
+            Some(renewed) => renewed,
+            None => writer.insert(self.derive_state_writer(&mut state).await?).clone(),
+        };
+        let keyring = self.shared_keyring(&renewed, terms)?;
+        if renewed.stored.lock().contains(&keyring.id()) {
+            return Ok(());
+        }
+        self.keyrings.put_keyring(&keyring, &renewed.readers).await?;
+        renewed.stored.lock().insert(keyring.id());
+        self.keyrings.back_up_keyring(&keyring).await;
+        if !is_first {
             return Ok(());
         }
 
-        let renewed = writer.insert(self.derive_state_writer(&mut state).await?);
-        self.keyrings.put_keyring(&renewed.keyring, &renewed.readers).await?;
         self.renewals.fetch_add(1, Ordering::Relaxed);
-        self.keyrings.back_up_keyring(&renewed.keyring).await;
         self.keyrings.share_state(&mut state.rooms, self.room).await.map(drop)
     }
 
@@ -250,7 +283,7 @@ impl StateSealer {
         let mut state = self.state.lock().await;
         let found = state.keyrings.find_keyring(self.room, &id, Bytes::new()).await?;
         let readers = |terms: &KeyringTerms| {
-            // Each schedule may have an audience hash of its own.
+            // The keyrings of schedules and of delayed messages have audience hashes of their own.
             let audience = (entry.kind() != StateKind::Schedule).then(|| terms.audience_hash.clone());
             (terms.epoch, terms.roster_hash.clone(), audience)
         };

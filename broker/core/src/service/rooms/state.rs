@@ -46,7 +46,8 @@ impl<E: Env> Service<E> {
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
         let duration_ms = if request.keep_expiry { 0 } else { terms.map_or(0, duration_ms_of) };
         let lag_ms = self.shards().check_clocks_allow_duration(shard, duration_ms)?;
-        if request.id.is_some() {
+        let has_id = request.id.is_some();
+        if has_id {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
             self.check_message_ids_allowed(&permit)?;
@@ -70,7 +71,8 @@ impl<E: Env> Service<E> {
             self.shards().start_state_deadline_timer(shard).ok();
         }
         let leader = self.shards().group(shard)?.leader().map_or(0, |leader| leader.0);
-        Ok(WriteStateResponse { leader, ..answer })
+        let ids_reach_ms = if has_id { self.shards().ids_reach_ms(shard, room) } else { 0 };
+        Ok(WriteStateResponse { leader, ids_reach_ms, ..answer })
     }
 
     /// Extends the time to live of a held lock.
@@ -252,8 +254,7 @@ impl<E: Env> Service<E> {
                         .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
                         .collect::<Vec<_>>()
                 });
-                // A keyring that only opens earlier messages is history, which the room may not share.
-                let end = replica.view(|machine| machine.state_keyring_end(room, id)).filter(|_| !shares_history);
+                let end = replica.view(|machine| machine.entitling_joins_end(room, id)).filter(|_| !shares_history);
                 let entitled = audience.iter().filter(|(since, _)| end.is_none_or(|end| *since < end));
                 let lacking = entitled.flat_map(|(_, devices)| devices).filter(|device| !given.contains(device));
                 let device_ids: Vec<_> = lacking.map(|device| device.to_bytes()).collect();

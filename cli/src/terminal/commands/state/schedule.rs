@@ -2,17 +2,14 @@
 
 use serde_json::{Value, json};
 use unibus_client::state::{Entry, StateKind};
-use unibus_client::{Comparison, ErrorCode, internal};
-use unibus_proto::signed::sha256;
+use unibus_client::{Comparison, internal};
 use unibus_proto::subject::Subject;
 
 use super::entries::{due_text, entry_json, value_as_base64, value_text};
 use super::require_readable;
 use crate::base::exit::{Failure, REUSE_REMEDY, Result};
 use crate::base::output::{Output, count};
-use crate::base::random::random_hex_id;
 use crate::base::warning::WarningCode;
-use crate::operations::Summary;
 use crate::operations::state::schedules::{self, PutSchedule, Scheduled};
 use crate::operations::state::times::{CLI_FIELD_NAMES, Timing, describe_times};
 use crate::operations::state::{self, Conditions, StateSource, abbreviated_names, escape_for_display};
@@ -45,33 +42,13 @@ pub async fn publish_later(args: &PubArgs, global: &Global, out: Output) -> Resu
     let client = Session::open(global, out)?.client;
     internal::mute_verdict_warnings(&client);
 
-    // A repeated command must print the same name.
-    let scope = if args.id_scope == Some(IdScope::Room) { "" } else { client.identity().handle.as_str() };
-    let word_of_id = |id: &str| hex::encode(&sha256(format!("{scope}\0{id}").as_bytes())[..8]);
-    let name = format!("pub-{}", args.id.as_deref().map_or_else(random_hex_id, word_of_id));
     let id = args.id.as_deref().map(|id| IdScope::id(args.id_scope, id));
     let id = id.map(|id| if args.keep_first { id.keep_first() } else { id });
-    // A delay can outlast the room's memory of the id, and the waiting message must not be replaced then.
-    let conditions = Conditions { if_revision: id.is_some().then_some(0), fence: None };
-    let put = PutSchedule { headers: args.header.clone(), id, conditions, ..PutSchedule::new(&name, rule, body) };
-
-    let cancel = format!("unibusctl schedule remove {subject} {name}");
-    match schedules::put(StateSource::Direct(&client, subject), put, global.strict).await {
-        Err(refused) if refused.conflicting_revision().is_some() && args.keep_first => {
-            let object = || json!({ "subject": subject.as_str(), "name": name, "revision": refused.conflicting_revision(), "content": Comparison::Unknown.as_str() });
-            let summary = Summary::line(name.clone()).hint("scheduled: nothing new, the first is still waiting");
-            out.report("schedule_put", object, &summary)?;
-        }
-        Err(refused) if refused.conflicting_revision().is_some() => {
-            let why = "an earlier message with this id is still waiting; nothing was changed";
-            let failure = Failure::of_code(ErrorCode::IdReused, format!("put schedule {name:?} into {subject}: {why}"));
-            return Err(failure
-                .remedy(format!("use another --id, add --keep-first to keep that message, or cancel it: {cancel}")));
-        }
-        Err(refused) => return Err(Failure::from(refused).with_reuse_remedy(REUSE_REMEDY)),
-        Ok(scheduled) => print_stored_schedule(subject, &scheduled, out)?,
-    }
-    out.hint(format!("to cancel it: {cancel}"));
+    let put = PutSchedule { headers: args.header.clone(), id, ..PutSchedule::delayed(rule, body) };
+    let scheduled = schedules::put(StateSource::Direct(&client, subject), put, global.strict).await;
+    let scheduled = scheduled.map_err(|refused| Failure::from(refused).with_reuse_remedy(REUSE_REMEDY))?;
+    print_stored_schedule(subject, &scheduled, out)?;
+    out.hint(format!("to cancel it: unibusctl schedule remove {subject} {}", scheduled.name));
     Ok(())
 }
 

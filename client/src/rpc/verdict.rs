@@ -139,7 +139,7 @@ impl Client {
     }
 
     /// Warns that a message to `room` has the verdict `Unknown`. `what` describes it.
-    pub(super) fn warn_of_unknown_verdict(
+    pub(crate) fn warn_of_unknown_verdict(
         &self,
         room: RoomId,
         key: RepeatKey,
@@ -163,7 +163,7 @@ impl Client {
 }
 
 /// Returns whether a room that remembers every id for `ids_reach_ms` has all those of the last `age_ms`.
-pub(super) fn remembers_ids_of_age(ids_reach_ms: u64, age_ms: u64) -> bool {
+pub(crate) fn remembers_ids_of_age(ids_reach_ms: u64, age_ms: u64) -> bool {
     // The age comes from the client's estimate of the nodes' clocks.
     const CLOCK_MARGIN_MS: u64 = 1_000;
     ids_reach_ms == 0 || age_ms.saturating_add(CLOCK_MARGIN_MS) < ids_reach_ms
