@@ -92,3 +92,6 @@ pub const DELAY_KEYRINGS_LEVEL: u32 = 15;
 /// The feature level from which jobs that were set aside are delivered once their keys are given, and a work queue keeps
 /// the keys of its jobs for invited users.
 pub const REOPENED_JOBS_LEVEL: u32 = 15;
+/// The feature level from which a room that is filled from a backup keeps other publishers waiting, and gets the senders,
+/// the message ids and the jobs that were set aside.
+pub const ROOM_COPIES_LEVEL: u32 = 15;
