@@ -9822,10 +9822,10 @@ pub struct KeyringTerms {
     /// GetAudienceResponse.recovered_ms.
     #[prost(uint64, tag = "6")]
     pub recovered_ms: u64,
-    /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In the keyring of a device's delayed
-    /// messages, "delayed:" replaces its first eight bytes. In the keyring of a repeating schedule, it is a value of the
-    /// writer's choice that begins with "schedule". A user's daily limit holds separately for the keyrings of schedules,
-    /// for those of other state, and for those of messages.
+    /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In a keyring of delayed messages, it is a
+    /// value of the writer's choice that begins with "delayed:", and in that of a repeating schedule one that begins with
+    /// "schedule". A user's daily limit holds separately for the keyrings of schedules, for those of other state, and for
+    /// those of messages.
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
     /// The keyring seals the room's state (see StateService), and no other messages. Later members are given it, unless it
