@@ -57,6 +57,19 @@ impl SubjectFilter {
         }
     }
 
+    /// Returns whether some subject matches both this filter and `other`.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        for pair in self.0.split('.').zip(other.0.split('.')) {
+            match pair {
+                (">", _) | (_, ">") => return true,
+                ("*", _) | (_, "*") => {}
+                (one, other) if one == other => {}
+                _ => return false,
+            }
+        }
+        self.0.split('.').count() == other.0.split('.').count()
+    }
+
     /// Returns whether this filter matches `subject`.
     pub fn matches(&self, subject: &Subject) -> bool {
         matches(&self.0, &subject.0)

@@ -80,6 +80,7 @@ mod views;
 pub use apply::Machine;
 pub use backlog::is_search;
 pub use consumer::KEYS_AHEAD_MAX;
+pub use consumer::filter::UserFilter;
 pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
 pub use e2e::keyring::takes_guests;
 pub use event::{Applied, Entry, Event, StoredDelivery};

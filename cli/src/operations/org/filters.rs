@@ -52,15 +52,7 @@ pub fn covers(filter: &str, other: &str) -> bool {
 
 /// Returns whether two filters select a common subject.
 pub fn overlap(one: &str, other: &str) -> bool {
-    for pair in one.split('.').zip(other.split('.')) {
-        match pair {
-            (">", _) | (_, ">") => return true,
-            ("*", _) | (_, "*") => {}
-            (one, other) if one == other => {}
-            _ => return false,
-        }
-    }
-    one.split('.').count() == other.split('.').count()
+    matches!((one.parse::<SubjectFilter>(), other.parse()), (Ok(one), Ok(other)) if one.overlaps(&other))
 }
 
 /// Returns, by name, the consumers that the room `subject` gets because they are defined for a filter that matches it.

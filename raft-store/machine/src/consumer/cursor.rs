@@ -36,6 +36,8 @@ pub(super) struct Cursor {
     pub(super) now: u64,
     /// The id of the fetch to which the command belongs, or 0 if there is none.
     pub(super) fetch_id: u64,
+    /// The worker for which this fetch hands out entries; 0 if it has no others. `None` lifts the limit of its share.
+    pub(super) worker_id: Option<u64>,
     /// The id of the lease under which this fetch hands out entries, or 0 below feature level 14.
     pub(super) lease_id: u64,
     /// Whether the shard's feature level identifies each delivery by a lease id.
@@ -77,6 +79,7 @@ impl Cursor {
             unacked,
             now: group.at_ms,
             fetch_id: 0,
+            worker_id: None,
             lease_id: 0,
             has_lease_ids: group.feature_level >= LEASES_LEVEL,
             has_dead_letter_rows: group.feature_level >= WORK_QUEUES_LEVEL,
@@ -280,7 +283,8 @@ impl Cursor {
         if self.runs_held_by_fetch().any(|run| run.due_ms > self.now) {
             return 0;
         }
-        self.next_due_ms(self.row.next_sequence < room.next_sequence).max(rate::next_delivery_ms(&self.row))
+        let due_ms = self.next_due_ms(self.row.next_sequence < room.next_sequence);
+        due_ms.max(rate::next_delivery_ms(&self.row)).max(lease::share_free_ms(self))
     }
 
     /// Returns the earliest log time at which an entry is due, ignoring the consumer's pause and rate limit. `has_new`
@@ -410,6 +414,7 @@ impl Cursor {
             fetch_id,
             unconfirmed,
             lease_id: self.lease_id,
+            worker_id: self.worker_id.unwrap_or(0),
             ..UnackedRun::default()
         };
         self.unacked.put(run);

@@ -11,7 +11,7 @@ use unibus_trust::mutants;
 use super::cursor::Cursor;
 use super::{ConsumerId, read_room_consumers};
 use crate::apply::Machine;
-use crate::key::Key;
+use crate::key::{self, Key, ordinal};
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -74,6 +74,18 @@ pub(crate) fn wake_idle_consumers(step: &mut Step<'_>, id: RoomId, room: &mut Ro
 }
 
 impl Machine {
+    /// Lists the users whose consumers have an entry in the index. Call it only on a shard.
+    pub fn owners_with_work(&self) -> Vec<Handle> {
+        let (mut from, to) = key::range_of_kind(ordinal::WORK_DUE);
+        let mut owners = Vec::new();
+        while let Some((first, _)) = self.rows.scan(&from, &to, 1).pop() {
+            let Some(Key::WorkDue(user, ..)) = Key::parse(&first) else { unreachable!("{first:?} in the index") };
+            owners.push(user.parse().expect("keys hold valid names"));
+            (_, from) = key::range_of(&[&[ordinal::WORK_DUE], user.as_bytes(), &[0]].concat());
+        }
+        owners
+    }
+
     /// Lists up to `limit` rooms in which a consumer over a subject filter has jobs due by the log time `until_ms`.
     /// Only rooms for which `wanted` returns true are listed. Each room comes with its due time, earliest first. Call
     /// it only on a shard.

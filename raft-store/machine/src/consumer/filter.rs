@@ -2,6 +2,9 @@
 //! each matching room that the user may read. That happens at once when the room is created or the user joins it, and
 //! otherwise in a *sweep* over all rooms of the shard. A sweep follows each change of a filter or of the user's access.
 //! It examines [`SWEEP_ROOMS_MAX`] rooms in the log entry that starts it, and as many in each later tick.
+//!
+//! Several users may each have a filter of one name. From feature level 15 on, the first of them to reach a room creates
+//! its consumer, and the others use that one.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
@@ -16,7 +19,7 @@ use unibus_trust::mutants;
 
 use super::cursor::Cursor;
 use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
-use super::{ConsumerId, delete_consumer_rows, new_consumer_row, rate, save_consumer, update_room, work_queue};
+use super::{ConsumerId, names, new_consumer_row, rate, remove_from_room, save_consumer, update_room, work_queue};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::level::WORK_QUEUES_LEVEL;
@@ -79,7 +82,7 @@ pub(crate) fn apply_filter_change(step: &mut Step<'_>, command: FilterChange) ->
     })?;
     let id = FilterId { user: parse(&command.user)?, name: parse(&command.name)?, filter: parse(&command.filter)? };
     let change = command.change.clone().unwrap_or_default();
-    validate_settings(change.settings.unwrap_or_default())?;
+    validate_settings(step, change.settings.unwrap_or_default())?;
     change.sharing.as_ref().map_or(Ok(()), validate_sharing)?;
     validate_rate(change.rate)?;
     let kind = command.kind();
@@ -141,14 +144,14 @@ fn create_filter_row(step: &mut Step<'_>, id: &FilterId, command: &FilterChange)
 
     let model = command.model.clone().unwrap_or_default();
     let row = FilterRow {
-        settings: Some(validate_settings(model.settings.unwrap_or_default())?),
+        settings: Some(validate_settings(step, model.settings.unwrap_or_default())?),
         key_header: if command.key_header.is_empty() { model.key_header } else { command.key_header.clone() },
         created_ms: if model.created_ms == 0 { step.now() } else { model.created_ms.min(step.now()) },
         from_earliest: command.from_earliest,
         paused: model.paused,
         shared_with: model.shared_with,
         joins_queues: false,
-        shares_name: false,
+        shares_name: names::are_unique(step),
         rate: model.rate,
     };
     rows::put(step.rows, &id.key(), &row);
@@ -237,10 +240,8 @@ fn sweep_room(
     let is_needed =
         same_name.iter().any(|(other, _)| !swept.covers(&other.filter) && filter_selects_room(&other.filter, room));
     if let Some(row) = known.take_if(|row| row.created_ms < sweep.removes_before_ms && !is_needed) {
-        work_queue::record_removed_consumer(step, room, id, &row);
-        delete_consumer_rows(step, id, row);
+        remove_from_room(step, id, row, room);
         retention::schedule_queue_check(step, (id.room, room));
-        exclude_room(step, id, room);
     }
     if (sweep.fills_gaps || filter.is_none()) && rows::exists(step.rows, &id.filter_exclusion_key()) {
         rows::delete(step.rows, &id.filter_exclusion_key());
@@ -281,8 +282,67 @@ fn narrowest_matching_filter<'a>(same_name: &'a [(FilterId, FilterRow)], room: &
 
 /// Returns whether the room matches a subject filter over which the same user has a consumer with the same name as
 /// `id`.
-pub(super) fn is_selected_by_filter(rows: &dyn Rows, id: &ConsumerId, room: &RoomRow) -> bool {
+fn is_selected_by_filter(rows: &dyn Rows, id: &ConsumerId, room: &RoomRow) -> bool {
     narrowest_matching_filter(&read_filter_consumers(rows, &[id.user.as_str(), id.name.as_str()]), room).is_some()
+}
+
+/// Reads the filters of all users that have the name of `id` and select its room, sorted by user.
+fn read_selecting_filters(rows: &dyn Rows, id: &ConsumerId, room: &RoomRow) -> Vec<(FilterId, FilterRow)> {
+    let mut found = read_filter_consumers(rows, &[]);
+    found.retain(|(other, _)| other.name == id.name && filter_selects_room(&other.filter, room));
+    found
+}
+
+/// Returns whether the workers of a filter may look for a new consumer's jobs in the index of rooms with work.
+pub(super) fn needs_index(step: &Step<'_>, id: &ConsumerId, room: &RoomRow) -> bool {
+    if names::are_unique(step) {
+        !read_selecting_filters(step.rows, id, room).is_empty()
+    } else {
+        is_selected_by_filter(step.rows, id, room)
+    }
+}
+
+/// Returns whether a user has a filter of this name that joins queues, and so has separate consumers of that name.
+pub(super) fn joins_queues(rows: &dyn Rows, user: &Handle, name: &ConsumerName) -> bool {
+    read_filter_consumers(rows, &[user.as_str(), name.as_str()]).iter().any(|(_, row)| row.joins_queues)
+}
+
+/// Serves the filters of other users after the consumer `removed` has freed its name in a room. Those who could work on
+/// it stay away from the room, because a new consumer would repeat its jobs. A user who was kept out gets the name.
+pub(super) fn pass_name_on(step: &mut Step<'_>, (removed, room): (&ConsumerId, &mut RoomRow), shared_with: &[String]) {
+    if !names::are_unique(step) {
+        return;
+    }
+    let filters = read_selecting_filters(step.rows, removed, room);
+    for of_user in filters.chunk_by(|(one, _), (other, _)| one.user == other.user) {
+        let id = of_user[0].0.consumer_id_in_room(removed.room);
+        let may = access::rights_in_room(step.rows, id.room, room, id.user.as_str());
+        if id.user == removed.user || !may.subscribe || rows::exists(step.rows, &id.key()) {
+            continue;
+        }
+        if may.manage || shared_with.iter().any(|user| user == id.user.as_str()) {
+            exclude_room(step, &id, room);
+        } else if let Some(filter) = narrowest_matching_filter(of_user, room) {
+            create_from_filter(step, (&id, room), filter);
+        }
+    }
+}
+
+/// Lets a filter use the consumer that has its name in a room. Returns false if the name is free.
+fn use_existing_consumer(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) -> bool {
+    let mut holders = names::read_holders(step, id);
+    if !filter.shares_name {
+        // The workers of two filters from before feature level 15 each expect every message.
+        holders.retain(|(holder, _)| {
+            let of_holder = read_filter_consumers(step.rows, &[holder.user.as_str(), holder.name.as_str()]);
+            narrowest_matching_filter(&of_holder, room).is_none_or(|other| other.shares_name)
+        });
+    }
+    let is_taken = !holders.is_empty();
+    for (holder, row) in holders.into_iter().filter(|(_, row)| !row.is_indexed) {
+        save_consumer(step, &holder, Cursor::for_step(ConsumerRow { is_indexed: true, ..row }, step), room, false);
+    }
+    is_taken
 }
 
 /// Records that a consumer was removed from one room, so that a subject filter does not recreate it there. The
@@ -350,10 +410,14 @@ pub(crate) fn create_work_queue_consumers(
     }
 }
 
-/// Creates a filter's consumer in one room, unless the user may not read the room, or the consumer was removed from it.
+/// Creates a filter's consumer in one room, unless the user may not read the room, the consumer was removed from it, or
+/// the room has one of that name.
 fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRow), filter: &FilterRow) {
     let may = access::rights_in_room(step.rows, id.room, room, id.user.as_str());
     if !may.subscribe || rows::exists(step.rows, &id.filter_exclusion_key()) {
+        return;
+    }
+    if use_existing_consumer(step, (id, room), filter) {
         return;
     }
     work_queue::delete_finished_jobs_now(step, (id.room, room));
@@ -385,23 +449,50 @@ fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRo
     retention::schedule_queue_check(step, (id.room, room));
 }
 
+/// One user's consumer over a filter.
+pub struct UserFilter {
+    /// The user.
+    pub user: Handle,
+    /// The filter.
+    pub filter: SubjectFilter,
+    /// False if it was created below feature level 15, when each user had separate consumers.
+    pub shares_name: bool,
+    /// The state in which a later room's consumer begins.
+    pub consumer: FilterConsumer,
+}
+
+fn describe_filter(id: &FilterId, row: FilterRow) -> FilterConsumer {
+    FilterConsumer {
+        filter: id.filter.to_string(),
+        name: id.name.to_string(),
+        settings: row.settings,
+        key_header: row.key_header,
+        paused: row.paused,
+        created_ms: row.created_ms,
+        shared_with: row.shared_with,
+        from_earliest: row.from_earliest,
+        joins_queues: row.joins_queues,
+        rate: row.rate,
+    }
+}
+
 impl Machine {
     /// Lists a user's consumers over filters, or only those called `name`. Call it only on a shard.
     pub fn filter_consumers(&self, user: &Handle, name: Option<&ConsumerName>) -> Vec<FilterConsumer> {
         let names: Vec<&str> = [user.as_str()].into_iter().chain(name.map(ConsumerName::as_str)).collect();
-        let describe = |(id, row): (FilterId, FilterRow)| FilterConsumer {
-            filter: id.filter.to_string(),
-            name: id.name.to_string(),
-            settings: row.settings,
-            key_header: row.key_header,
-            paused: row.paused,
-            created_ms: row.created_ms,
-            shared_with: row.shared_with,
-            from_earliest: row.from_earliest,
-            joins_queues: row.joins_queues,
-            rate: row.rate,
+        read_filter_consumers(self.rows(), &names).into_iter().map(|(id, row)| describe_filter(&id, row)).collect()
+    }
+
+    /// Lists the consumers over filters that any user has under `name`, sorted by user. Call it only on a shard.
+    pub fn filters_named(&self, name: &ConsumerName) -> Vec<UserFilter> {
+        let named = read_filter_consumers(self.rows(), &[]).into_iter().filter(|(id, _)| id.name == *name);
+        let describe = |(id, row): (FilterId, FilterRow)| UserFilter {
+            shares_name: row.shares_name,
+            consumer: describe_filter(&id, row),
+            user: id.user,
+            filter: id.filter,
         };
-        read_filter_consumers(self.rows(), &names).into_iter().map(describe).collect()
+        named.map(describe).collect()
     }
 
     /// Returns whether the last change of a consumer over a filter is still being applied to the rooms. Call it only on
@@ -423,7 +514,11 @@ pub(super) fn check_room_has_filter_consumers(rows: &dyn Rows, room_id: RoomId, 
         let id = filter.consumer_id_in_room(room_id);
         let is_due = access::rights_in_room(rows, room_id, room, id.user.as_str()).subscribe
             && !rows::exists(rows, &id.filter_exclusion_key());
-        if is_due && !rows::get::<ConsumerRow>(rows, &id.key()).is_some_and(|row| row.is_indexed) {
+        let is_served = || match rows::get::<ConsumerRow>(rows, &id.key()) {
+            Some(own) => own.is_indexed,
+            None => names::read_namesakes(rows, &id).iter().any(|(_, row)| row.is_indexed),
+        };
+        if is_due && !is_served() {
             return Err(format!(
                 "it lacks consumer {} of {}, whose filter {} selects it",
                 id.name, id.user, filter.filter

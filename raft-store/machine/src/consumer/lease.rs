@@ -42,6 +42,29 @@ fn is_leased(run: &UnackedRun) -> bool {
     !run.waits && !run.dead
 }
 
+/// Iterates over the entries whose unexpired leases the fetching worker holds.
+fn runs_held_by_worker(cursor: &Cursor) -> impl Iterator<Item = &UnackedRun> {
+    let worker_id = cursor.worker_id.filter(|id| *id != 0);
+    let is_held =
+        move |run: &&UnackedRun| Some(run.worker_id) == worker_id && is_leased(run) && run.due_ms > cursor.now;
+    cursor.unacked.runs().iter().filter(is_held)
+}
+
+/// Returns how many more entries the fetching worker may hold. A hung worker goes on renewing its leases, so it must
+/// never have all of them.
+pub(super) fn share_left(cursor: &Cursor) -> u32 {
+    if cursor.worker_id.is_none() {
+        return u32::MAX;
+    }
+    let held = runs_held_by_worker(cursor).map(|run| run.count).sum();
+    cursor.settings.unacked_max.div_ceil(2).saturating_sub(held)
+}
+
+/// Returns the log time at which a worker that has its whole share loses a lease, or 0 if it may take more now.
+pub(super) fn share_free_ms(cursor: &Cursor) -> u64 {
+    if share_left(cursor) > 0 { 0 } else { runs_held_by_worker(cursor).map(|run| run.due_ms).min().unwrap_or(0) }
+}
+
 /// Prepares a fetch that hands out entries, and returns how many of `count_max` it may take.
 ///
 /// Nobody knows which of its prefetched jobs a dead worker had begun, so their deliveries do not count. They are delivered

@@ -20,6 +20,7 @@ mod due;
 pub(crate) mod filter;
 mod in_order;
 mod lease;
+mod names;
 mod overflow;
 mod rate;
 pub(crate) mod restore;
@@ -64,7 +65,7 @@ use crate::step::{CommandReply, Step, done};
 /// batch size because many of those entries may have to wait.
 pub const KEYS_AHEAD_MAX: usize = 4 * BATCH_MESSAGES_MAX;
 
-/// Identifies a consumer by its room, the user who owns it, and its name.
+/// Identifies a consumer by its room, the user who created it, and its name.
 struct ConsumerId {
     room: RoomId,
     user: Handle,
@@ -89,11 +90,12 @@ impl ConsumerId {
         Key::LeftOut(self.room, self.user.as_str(), self.name.as_str())
     }
 
-    /// Reads the consumer's room. Fails if the room was removed, or if the consumer's user may not read it at this
-    /// point in the log.
-    fn require_readable_room(&self, rows: &dyn Rows) -> Result<RoomRow, Reject> {
-        let room: Option<RoomRow> = rows::get(rows, &Key::Room(self.room));
-        let may_read = |room: &RoomRow| access::rights_in_room(rows, self.room, room, self.user.as_str()).subscribe;
+    /// Reads the consumer's room. Fails if the room was removed, or if `actor` may not read it at this point in the log.
+    /// Below feature level 15, or without an actor, the access of the consumer's user counts instead.
+    fn require_readable_room(&self, step: &Step<'_>, actor: &str) -> Result<RoomRow, Reject> {
+        let reader = if names::are_unique(step) && !actor.is_empty() { parse(actor)? } else { self.user.clone() };
+        let room: Option<RoomRow> = rows::get(step.rows, &Key::Room(self.room));
+        let may_read = |room: &RoomRow| access::rights_in_room(step.rows, self.room, room, reader.as_str()).subscribe;
         let room = room.filter(may_read).ok_or_else(|| room_not_found(self.room))?;
         require(!closing::is_closed(&room), || room_closed_error(&room))?;
         Ok(room)
@@ -184,7 +186,7 @@ fn update_room<T>(
 
 pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(put.consumer.as_ref())?;
-    let mut room = id.require_readable_room(step.rows)?;
+    let mut room = id.require_readable_room(step, &put.actor)?;
     require(!is_ephemeral(&room), || {
         invalid(format!(
             "cannot create a consumer: room {} is ephemeral and stores no messages; subscribe to the room instead",
@@ -194,6 +196,9 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
     let known: Option<ConsumerRow> = rows::get(step.rows, &id.key());
     let created = known.is_none();
     require(!created || !put.must_exist, || id.not_found_error())?;
+    if created {
+        names::require_free_name(step, &id, &room.subject)?;
+    }
     require(put.paused != Some(false) || known.as_ref().is_none_or(|row| !row.is_held), || {
         invalid(format!(
             "cannot resume consumer {}: it does not have its position from the backup yet, and would repeat finished \
@@ -202,10 +207,11 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
         ))
     })?;
     let named = put.settings.unwrap_or_default();
-    let settings = validate_settings(match &known {
+    let settings = match &known {
         Some(row) if put.keeps_unset => merge_settings(named, row.settings.unwrap_or_default()),
         _ => named,
-    })?;
+    };
+    let settings = validate_settings(step, settings)?;
     require_at_most(put.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     if let Some(ConsumerRow { key_header, .. }) = &known {
         let is_same = put.key_header.is_empty() || put.key_header == *key_header;
@@ -287,7 +293,7 @@ fn new_consumer_row(step: &mut Step<'_>, id: &ConsumerId, room: &RoomRow) -> Res
     }
     Ok(ConsumerRow {
         created_ms: step.now(),
-        is_indexed: filter::is_selected_by_filter(step.rows, id, room),
+        is_indexed: filter::needs_index(step, id, room),
         ..ConsumerRow::default()
     })
 }
@@ -299,11 +305,7 @@ pub(crate) fn remove_consumer(step: &mut Step<'_>, remove: &ConsumerRemove) -> R
         match rows::get(step.rows, &id.key()) {
             // Its rows are being deleted.
             Some(_) if step.has_work_queues_level() && closing::is_closed(room) => {}
-            Some(row) => {
-                work_queue::record_removed_consumer(step, room, &id, &row);
-                delete_consumer_rows(step, &id, row);
-                filter::exclude_room(step, &id, room);
-            }
+            Some(row) => remove_from_room(step, &id, row, room),
             None => {}
         }
         retention::schedule_queue_check(step, (id.room, room));
@@ -311,11 +313,21 @@ pub(crate) fn remove_consumer(step: &mut Step<'_>, remove: &ConsumerRemove) -> R
     Ok(done())
 }
 
+/// Deletes a consumer, and decides which filters of its name give the room another one.
+fn remove_from_room(step: &mut Step<'_>, id: &ConsumerId, row: ConsumerRow, room: &mut RoomRow) {
+    let shared_with = row.shared_with.clone();
+    work_queue::record_removed_consumer(step, room, id, &row);
+    delete_consumer_rows(step, id, row);
+    filter::exclude_room(step, id, room);
+    filter::pass_name_on(step, (id, room), &shared_with);
+}
+
 pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(fetch.consumer.as_ref())?;
-    let room = id.require_readable_room(step.rows)?;
+    let room = id.require_readable_room(step, &fetch.actor)?;
     let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.require_row(step.rows)?, step) };
     cursor.is_confirmed = fetch.confirmed;
+    cursor.worker_id = fetch.worker_id.filter(|_| names::are_unique(step));
     if cursor.row.paused {
         return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.lease_end_ms(), ..FetchReply::default() }));
     }
@@ -341,7 +353,8 @@ pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<C
 
     let mut runs = cursor.repeat_fetch();
     if runs.is_empty() {
-        let count_max = lease::begin_lease(&mut cursor, fetch.count_max, fetch.prefetch);
+        let count_max =
+            lease::begin_lease(&mut cursor, fetch.count_max, fetch.prefetch).min(lease::share_left(&cursor));
         let count_max = rate::allowed_deliveries(&cursor.row, cursor.now).min(count_max.into());
         runs = waiting::hand_out_entries(step.rows, &id, &mut cursor, count_max, &room, &keys);
         lease::record_lease(&mut cursor, &runs, fetch.count_max, fetch.prefetch);

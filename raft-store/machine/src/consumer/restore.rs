@@ -16,7 +16,8 @@ use super::dead::{self, DeadLetterShelf};
 use super::settings::{validate_rate, validate_settings, validate_sharing};
 use super::unacked::sequences;
 use super::{
-    ConsumerId, delete_consumer_rows, new_consumer_row, overflow, rate, read_room_consumers, save_consumer, update_room,
+    ConsumerId, delete_consumer_rows, filter, names, new_consumer_row, overflow, rate, read_room_consumers,
+    save_consumer, update_room,
 };
 use crate::apply::Machine;
 use crate::key::Key;
@@ -39,8 +40,15 @@ pub(crate) fn restore_consumer(step: &mut Step<'_>, restore: ConsumerRestore) ->
         invalid(format!("restore consumer {}: room {} is ephemeral, expected a stored room", id.name, room.subject))
     })?;
 
+    // Twins that the backup has are restored as twins.
+    let mut holders = names::read_holders(step, &id);
+    holders.retain(|(other, row)| !row.is_restored && !filter::joins_queues(step.rows, &other.user, &other.name));
+
     let cursor = match (kind, rows::get::<ConsumerRow>(step.rows, &id.key())) {
         (RestoreStep::Unspecified, _) => return Err(invalid("restore a consumer: the step is not set")),
+        (RestoreStep::Hold | RestoreStep::Advance | RestoreStep::Finish, None) if !holders.is_empty() => {
+            return Ok(done());
+        }
         (RestoreStep::Hold | RestoreStep::Replace, None) => create_paused_for_restore(step, &id, &room, saved, None)?,
         (RestoreStep::Replace, Some(row)) if !row.is_restored => {
             create_paused_for_restore(step, &id, &room, saved, Some(row))?
@@ -55,6 +63,9 @@ pub(crate) fn restore_consumer(step: &mut Step<'_>, restore: ConsumerRestore) ->
         }
         (_, Some(_)) => return Ok(done()),
     };
+    if kind == RestoreStep::Replace {
+        holders.into_iter().for_each(|(other, row)| delete_consumer_rows(step, &other, row));
+    }
     update_room(step, (room_id, &room), |step, room| {
         save_consumer(step, &id, cursor, room, false);
         retention::schedule_queue_check(step, (room_id, room));
@@ -71,7 +82,7 @@ fn create_paused_for_restore(
     saved: SavedConsumer,
     replaced: Option<ConsumerRow>,
 ) -> Result<Cursor, Reject> {
-    let settings = validate_settings(saved.settings.unwrap_or_default())?;
+    let settings = validate_settings(step, saved.settings.unwrap_or_default())?;
     require_at_most(saved.key_header.len(), HEADER_NAME_BYTES_MAX, "bytes of the key's header")?;
     let sharing = Sharing { users: saved.shared_with };
     validate_sharing(&sharing)?;
@@ -79,7 +90,8 @@ fn create_paused_for_restore(
 
     let new = match replaced {
         Some(old) => {
-            let new = ConsumerRow { created_ms: old.created_ms, is_indexed: old.is_indexed, ..ConsumerRow::default() };
+            let is_indexed = old.is_indexed || names::are_unique(step) && filter::needs_index(step, id, room);
+            let new = ConsumerRow { created_ms: old.created_ms, is_indexed, ..ConsumerRow::default() };
             delete_consumer_rows(step, id, old);
             new
         }

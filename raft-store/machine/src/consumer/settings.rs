@@ -7,6 +7,9 @@ use unibus_proto::limits::{
 };
 use unibus_proto::v1::{ConsumerSettings, Rate, Reject, Sharing};
 
+use super::names;
+use crate::step::Step;
+
 /// Builds the rejection for an attempt to change a consumer's ordering key header. The header cannot change, because
 /// pending messages are already ordered by it.
 pub(super) fn key_header_mismatch(name: &ConsumerName, known: &str, wanted: &str) -> Reject {
@@ -35,17 +38,20 @@ pub(super) fn merge_settings(named: ConsumerSettings, known: ConsumerSettings) -
 }
 
 /// Returns a consumer's settings with defaults for the unset values. Fails if a value is outside its limits.
-pub(super) fn validate_settings(settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
+pub(super) fn validate_settings(step: &Step<'_>, settings: ConsumerSettings) -> Result<ConsumerSettings, Reject> {
     let within = |what: &str, found: u64, default: u64, (least, most): (u64, u64)| {
         let value = if found == 0 { default } else { found };
         let why = || invalid(format!("{what}: found {value}, expected {least} to {most}"));
         require((least..=most).contains(&value), why).map(|()| value)
     };
     let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings;
+    // One worker's share is a full batch.
+    let unacked_default = if names::are_unique(step) { 512 } else { 256 };
     Ok(ConsumerSettings {
         ack_wait_ms: within("ack wait in ms", ack_wait_ms, 30_000, (ACK_WAIT_MS_MIN, ACK_WAIT_MS_MAX))?,
         deliveries_max: within("deliveries at most", deliveries_max.into(), 20, (1, DELIVERIES_MAX.into()))? as u32,
-        unacked_max: within("unacknowledged at most", unacked_max.into(), 256, (1, UNACKED_MAX.into()))? as u32,
+        unacked_max: within("unacknowledged at most", unacked_max.into(), unacked_default, (1, UNACKED_MAX.into()))?
+            as u32,
         retry_ms: within("retry pause in ms", retry_ms, 1_000, (1, RETRY_MS_MAX))?,
     })
 }

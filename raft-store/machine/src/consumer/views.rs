@@ -239,20 +239,27 @@ impl Machine {
     /// Returns the log time at which a consumer next has a job to hand out: 0 if it has one now, and `u64::MAX` if it
     /// is paused or must wait for a new entry. Returns `None` if the consumer does not exist. Call it only on a shard.
     pub fn consumer_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<u64> {
-        self.fetch_ready_ms(room, user, name, 0)
+        self.fetch_ready_ms(room, (user, name), 0, 0)
     }
 
     /// Returns the log time at which the fetch `fetch_id` can next get a job. Unlike
     /// [`consumer_ready_ms`](Self::consumer_ready_ms), it also counts the jobs that are still leased to an earlier
-    /// attempt of that fetch.
-    pub fn fetch_ready_ms(&self, room: RoomId, user: &Handle, name: &ConsumerName, fetch_id: u64) -> Option<u64> {
+    /// attempt of that fetch, and waits while the worker `worker_id` has its whole share.
+    pub fn fetch_ready_ms(
+        &self,
+        room: RoomId,
+        (user, name): (&Handle, &ConsumerName),
+        fetch_id: u64,
+        worker_id: u64,
+    ) -> Option<u64> {
         let (_, row) = self.consumer_row(room, user, name)?;
         let room = self.room(room)?;
         // A deleted entry holds up the later ones with its key until a fetch forgets it.
         if !row.paused && row.unacked.iter().any(|run| run.waits && run.key != 0 && run.first_sequence < room.floor) {
             return Some(0);
         }
-        let due_ms = Cursor { fetch_id, ..Cursor::new(row, &self.group_row(), self.limits) }.ready_ms(&room);
+        let worker_id = Some(worker_id);
+        let due_ms = Cursor { fetch_id, worker_id, ..Cursor::new(row, &self.group_row(), self.limits) }.ready_ms(&room);
         Some(if due_ms <= self.log_time() { 0 } else { due_ms })
     }
 }

@@ -6,29 +6,29 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search, other_key};
+use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
-    ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRef, ConsumerRemove, FetchReply, HandedOut, proposal::Command,
-    reply::Reply,
+    ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRemove, FetchReply, HandedOut, proposal::Command, reply::Reply,
 };
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
     AckRequest, AckResponse, Consumer, Delivery, Earliest, ExplainDeliveryRequest, ExplainDeliveryResponse,
     FetchRequest, FetchResponse, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest,
-    ListDeadResponse, PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, RoomRef,
+    ListDeadResponse, PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse,
     Settlement, StoredMessage, delivery, start_from::From,
 };
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 use unibus_trust::uses_keyrings;
 
+use super::consumer_access::{AuthorizedConsumer, ConsumerAction, parse_consumer_name};
 use super::keyrings::require_client_level;
 use crate::service::check::unexpected_reply;
-use crate::service::permit::{Action, Permit, Refusal, RoomLookup};
+use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of entries that are read in search of a consumer's oldest job, skipping entries that are not jobs.
@@ -45,42 +45,10 @@ const CLOCK_SKEW_PAUSE: Duration = Duration::from_millis(50);
 const SCAN_BATCH_SIZE: usize = 1_000;
 /// Maximum number of consumers in a listing that covers all rooms.
 const LISTED_CONSUMERS_MAX: usize = 100;
-
-/// The consumer that a request names, with the caller's permit for its room.
-struct AuthorizedConsumer {
-    permit: Permit,
-    /// The user who made the request.
-    actor: Handle,
-    /// The user who owns the consumer.
-    user: Handle,
-    name: ConsumerName,
-}
-
-/// A caller's action on a consumer. If another user owns the consumer, the action decides which right is needed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ConsumerAction {
-    /// Fetch and settle messages. Admins of the room may do this, and so may users with whom the consumer is shared.
-    Work,
-    /// Change or remove the consumer. Beside its owner, only admins of the room may do this.
-    Manage,
-}
-
-/// Parses a consumer's name of the form "USER/NAME" into owner and name. Without "USER/", the owner is `caller`.
-pub(super) fn parse_consumer_owner_and_name(caller: &Handle, name: &str) -> Outcome<(Handle, ConsumerName)> {
-    Ok(match name.split_once('/') {
-        Some((user, name)) => (user.parse()?, name.parse()?),
-        None => (caller.clone(), name.parse()?),
-    })
-}
+/// The start of the name of a forward's consumer.
+const FORWARD_PREFIX: &str = "gate-";
 
 impl AuthorizedConsumer {
-    fn to_consumer_ref(&self) -> Option<ConsumerRef> {
-        let room_id = self.permit.room.to_bytes();
-        let user = self.user.to_string();
-        let name = self.name.to_string();
-        Some(ConsumerRef { room_id, user, name })
-    }
-
     /// Returns the sequence at which the caller became a member; `None` if the room is not encrypted, or the caller is
     /// not a member.
     fn member_since(&self) -> Option<u64> {
@@ -92,13 +60,6 @@ impl AuthorizedConsumer {
     /// caller joined the encrypted room earlier. If so, returns the sequence at which the caller joined.
     fn declined_jobs_start_sequence(&self, machine: &Machine) -> Option<u64> {
         self.member_since().filter(|since| machine.has_declined(self.permit.room, (&self.user, &self.name), *since))
-    }
-
-    fn not_found(&self) -> Failure {
-        let has = if self.user == self.actor { "you have".into() } else { format!("{} has", self.user) };
-        let message =
-            format!("consumer {}: {has} no consumer with that name in {}", self.name, self.permit.row.subject);
-        Failure::new(ErrorCode::ConsumerNotFound, message)
     }
 }
 
@@ -114,60 +75,6 @@ pub(super) fn validate_key_header(consumer: &ConsumerName, key_header: &str) -> 
 }
 
 impl<E: Env> Service<E> {
-    async fn authorize_consumer(
-        &self,
-        caller: &Caller,
-        room: Option<&RoomRef>,
-        name: &str,
-        purpose: ConsumerAction,
-    ) -> Outcome<AuthorizedConsumer> {
-        let (actor, _) = caller.user()?;
-        let wanted = RoomLookup::of(room)?;
-        let permit = self.permit(caller, &wanted, Action::Read).await?;
-        let (user, name) = parse_consumer_owner_and_name(actor, name)?;
-        let mut target = AuthorizedConsumer { permit, actor: actor.clone(), user, name };
-        if target.user == *actor {
-            return Ok(target);
-        }
-        // The sharing may have ended a moment ago.
-        target.permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
-        self.check_consumer_access(&target, &target.permit, purpose)?;
-        Ok(target)
-    }
-
-    fn check_consumer_access(
-        &self,
-        AuthorizedConsumer { actor, user, name, .. }: &AuthorizedConsumer,
-        permit: &Permit,
-        purpose: ConsumerAction,
-    ) -> Outcome<()> {
-        if actor == user {
-            return Ok(());
-        }
-        match self.decide_action(actor, permit, Action::Moderate) {
-            Err(Refusal::NoRight) => {}
-            decided => return decided.map_err(|_| other_key(&permit.row, actor.as_str()).into()),
-        }
-        let shared =
-            self.shards().group(permit.shard)?.view(|machine| machine.consumer_shared_with(permit.room, user, name));
-        if purpose == ConsumerAction::Work
-            && shared.is_some_and(|users| users.iter().any(|user| user == actor.as_str()))
-        {
-            return Ok(());
-        }
-        let subject = &permit.row.subject;
-        let remedy = match purpose {
-            ConsumerAction::Work => {
-                format!("ask {user} to run: unibusctl consumer put {subject} {name} --share {actor}")
-            }
-            ConsumerAction::Manage => format!("only {user} and the admins of the room may change or remove it"),
-        };
-        Err(Failure::new(
-            ErrorCode::Forbidden,
-            format!("consumer {name} of {user} in {subject} is not yours; {remedy}"),
-        ))
-    }
-
     /// Returns true if a work queue must keep, rather than delete, the jobs that the caller makes a consumer skip. They
     /// are kept if the caller asks for that (`is_wanted`) or may not purge the room.
     fn must_keep_skipped_jobs(
@@ -181,16 +88,32 @@ impl<E: Env> Service<E> {
 
     /// Creates a consumer, or changes an existing one.
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
-        let mut target =
-            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Manage).await?;
+        match self.put_consumer_once(caller, request.clone()).await {
+            // Another user has taken the name meanwhile, so it now means that consumer.
+            Err(failure) if failure.code == ErrorCode::AlreadyExists => self.put_consumer_once(caller, request).await,
+            answer => answer,
+        }
+    }
+
+    async fn put_consumer_once(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
+        // A worker states its settings at each start.
+        let is_worker = request.keeps_unset && !request.moves && request.paused.is_none() && request.sharing.is_none();
+        let action = if is_worker { ConsumerAction::Work } else { ConsumerAction::Manage };
+        let mut target = self.authorize_consumer(caller, request.room.as_ref(), &request.name, action).await?;
+        if request.keeps_skipped {
+            self.check_consumer_access(&target, &target.permit, ConsumerAction::WorkWithoutAdminRights)?;
+        }
         validate_key_header(&target.name, &request.key_header)?;
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
         let must_exist = request.must_exist || target.user != target.actor;
+        let is_forward = target.name.as_str().starts_with(FORWARD_PREFIX);
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
-            None if target.permit.row.until_acked => From::Earliest(Earliest {}),
-            None => From::Latest(Latest {}),
+            None if request.moves => return Err(Failure::invalid("start: not set, but `moves` needs one")),
+            // A new webhook would get the room's whole history.
+            None if is_forward && !target.permit.row.until_acked => From::Latest(Latest {}),
+            None => From::Earliest(Earliest {}),
         };
         let next_sequence = self.start_position(&target.permit, start).await?;
         let put = ConsumerPut {
@@ -214,7 +137,12 @@ impl<E: Env> Service<E> {
                 let replica = self.shards().group(permit.shard)?;
                 let undelivered =
                     replica.view(|machine| machine.consumer_backlog(permit.room, &user, &name)).unwrap_or(0);
-                reply.consumer = reply.consumer.map(|it| Consumer { subject: permit.row.subject, undelivered, ..it });
+                reply.consumer = reply.consumer.map(|it| Consumer {
+                    subject: permit.row.subject,
+                    user: user.to_string(),
+                    undelivered,
+                    ..it
+                });
                 Ok(reply)
             }
             (_, other) => Err(unexpected_reply("consumer put", &other)),
@@ -222,25 +150,34 @@ impl<E: Env> Service<E> {
     }
 
     /// Lists the consumers of one room, or, without a room, those with the largest backlogs in all rooms. The list has
-    /// the caller's own consumers and, on request, those of other users that the caller may see.
+    /// the caller's own consumers, all that the caller may see, or those that one name means.
     pub async fn list_consumers(
         &self,
         caller: &Caller,
         request: ListConsumersRequest,
     ) -> Outcome<ListConsumersResponse> {
         let (user, _) = caller.user()?;
-        let is_admin = request.of_all_users && self.admin_permit(caller, "list consumers").await.is_ok();
+        let is_admin = request.of_all_users
+            && request.name.is_empty()
+            && self.admin_permit(caller, "list consumers").await.is_ok();
         if request.room.is_none() {
             return self.busiest_consumers(user, &request, is_admin).await;
         }
         let permit = self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Read).await?;
+        let named = match request.name.as_str() {
+            "" => None,
+            name => Some(self.authorize_consumer(caller, request.room.as_ref(), name, ConsumerAction::Work).await?),
+        };
         let sees_all = is_admin || request.of_all_users && self.decide_action(user, &permit, Action::Oversee).is_ok();
         let replica = self.shards().group(permit.shard)?;
         let (mut found, others) = replica.view(|machine| {
             let mut consumers = machine.consumers_of_all(permit.room);
             let all = consumers.len();
-            consumers.retain(|consumer| {
-                sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared_with(consumer, user)
+            consumers.retain(|consumer| match &named {
+                Some(named) => consumer.user == named.user.as_str() && consumer.name == named.name.as_str(),
+                None => {
+                    sees_all || consumer.user == user.as_str() || request.of_all_users && is_shared_with(consumer, user)
+                }
             });
             let others = (all - consumers.len()) as u32;
             let row = machine.room(permit.room).unwrap_or_default();
@@ -266,6 +203,7 @@ impl<E: Env> Service<E> {
         request: &ListConsumersRequest,
         is_admin: bool,
     ) -> Outcome<ListConsumersResponse> {
+        let named = (!request.name.is_empty()).then(|| parse_consumer_name(&request.name)).transpose()?;
         self.shards().barriers(self.shards().ids()).await?;
         let (mut busiest, mut more) = (Vec::new(), false);
         for group in self.shards().ids().filter(|group| !group.is_meta()) {
@@ -277,7 +215,15 @@ impl<E: Env> Service<E> {
                     let mut rooms = None;
                     for (room, consumer) in page {
                         let is_own = consumer.user == user.as_str();
-                        if !is_own && !request.of_all_users {
+                        let is_wanted = match &named {
+                            None => is_own || request.of_all_users,
+                            Some((_, name)) if consumer.name != name.as_str() => false,
+                            Some((Some(owner), _)) => consumer.user == owner.as_str(),
+                            Some((None, name)) => {
+                                matches!(&machine.consumer_owners(room, user, name)[..], [it] if it.as_str() == consumer.user)
+                            }
+                        };
+                        if !is_wanted {
                             continue;
                         }
                         if rooms.as_ref().is_none_or(|(known, _)| *known != room) {
@@ -404,7 +350,9 @@ impl<E: Env> Service<E> {
 
     /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
-        let FetchRequest { room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch, .. } = request;
+        let FetchRequest {
+            room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch, worker_id, ..
+        } = request;
         let bytes_max = if bytes_max == 0 { PAGE_BYTES_MAX } else { PAGE_BYTES_MAX.min(bytes_max as usize) };
         if !(1..=BATCH_MESSAGES_MAX as u32).contains(&count_max) {
             let why = format!(
@@ -413,7 +361,8 @@ impl<E: Env> Service<E> {
             );
             return Err(Failure::invalid(why));
         }
-        let target = self.authorize_consumer(caller, room.as_ref(), &name, ConsumerAction::Work).await?;
+        let action = ConsumerAction::work(request.without_admin_rights);
+        let target = self.authorize_consumer(caller, room.as_ref(), &name, action).await?;
         if uses_keyrings(&target.permit.row) {
             // The worker would fail at a job's keyring, and use up one of the job's deliveries at each restart.
             require_client_level(caller)?;
@@ -429,7 +378,7 @@ impl<E: Env> Service<E> {
         let mut looked_at = count_max as usize * if overflows() { 2 } else { 1 };
         let mut patience = Duration::ZERO;
         let mut response = FetchResponse::default();
-        while self.wait_for_jobs(&target, fetch_id, ends, patience).await? {
+        while self.wait_for_jobs(&target, (fetch_id, worker_id), ends, patience).await? {
             self.reauthenticate_stream(caller).await?;
             let keys = self.read_next_ordering_keys(permit, (user, name), looked_at).await?;
             let takes_declined_from = replica.view(|machine| target.declined_jobs_start_sequence(machine));
@@ -442,7 +391,7 @@ impl<E: Env> Service<E> {
                 takes_declined_from,
                 prefetch,
                 actor: target.actor.to_string(),
-                worker_id: Some(request.worker_id),
+                worker_id: Some(worker_id),
             };
             let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
             {
@@ -469,8 +418,8 @@ impl<E: Env> Service<E> {
 
     /// Settles delivered messages: acknowledges them, asks for a retry, or gives them up.
     pub async fn ack(&self, caller: &Caller, request: AckRequest) -> Outcome<AckResponse> {
-        let target =
-            self.authorize_consumer(caller, request.room.as_ref(), &request.name, ConsumerAction::Work).await?;
+        let action = ConsumerAction::work(request.without_admin_rights);
+        let target = self.authorize_consumer(caller, request.room.as_ref(), &request.name, action).await?;
         self.propose_ack(&target, request).await
     }
 
@@ -530,7 +479,7 @@ impl<E: Env> Service<E> {
     async fn wait_for_jobs(
         &self,
         target @ AuthorizedConsumer { permit, user, name, .. }: &AuthorizedConsumer,
-        fetch_id: u64,
+        (fetch_id, worker_id): (u64, u64),
         ends: InstantOf<E>,
         patience: Duration,
     ) -> Outcome<bool> {
@@ -538,7 +487,9 @@ impl<E: Env> Service<E> {
         let _waiter = replica.await_commits();
         loop {
             let applied = replica.applied_index();
-            let pause = match replica.view(|machine| machine.fetch_ready_ms(permit.room, user, name, fetch_id)) {
+            let ready_ms =
+                replica.view(|machine| machine.fetch_ready_ms(permit.room, (user, name), fetch_id, worker_id));
+            let pause = match ready_ms {
                 // A consumer that is unknown here may have been created a moment ago.
                 None | Some(0) => return Ok(true),
                 Some(_) if replica.view(|machine| target.declined_jobs_start_sequence(machine)).is_some() => {

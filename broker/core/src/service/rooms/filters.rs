@@ -1,26 +1,22 @@
 //! The API for consumers that cover all rooms matching a subject filter (`machine/src/consumer/filter.rs`). Each shard
-//! has its own copy of such a consumer, and an index of the rooms that have jobs for it.
+//! has its own copy of such a consumer, and an index of the rooms that have jobs for it. This file lists them and finds
+//! their work; `filter_changes.rs` changes them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::{select_all, try_join_all};
-use tokio::task::yield_now;
+use futures::future::select_all;
 use unibus_machine::Machine;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::FETCH_WAIT_MAX;
-use unibus_proto::log::{FilterChange, filter_change, proposal::Command};
 use unibus_proto::row::RoomRow;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::change_filter_request::Kind;
-use unibus_proto::v1::{
-    ChangeFilterRequest, ChangeFilterResponse, Consumer, FilterConsumer, FindWorkRequest, FindWorkResponse,
-    ListFiltersResponse,
-};
+use unibus_proto::v1::{FindWorkRequest, FindWorkResponse, ListFiltersResponse};
 use unibus_raft_store::env::{Env, Instant, now, sleep};
 
-use super::consumers::{STALENESS_CHECK_INTERVAL, parse_consumer_owner_and_name, validate_key_header};
+use super::consumer_access::parse_consumer_name;
+use super::consumers::STALENESS_CHECK_INTERVAL;
 use crate::service::{Caller, Failure, Outcome, Service};
 
 /// Maximum number of rooms in one response to `FindWork`.
@@ -28,21 +24,16 @@ const ROOMS_PER_RESPONSE_MAX: usize = 32;
 /// Minimum pause between two searches for jobs on behalf of a waiting worker. Without it, each applied log entry would
 /// start a search.
 const JOB_SEARCH_PAUSE: Duration = Duration::from_millis(2);
-/// Number of consumers that one step of a scan examines.
-const SCAN_BATCH_SIZE: usize = 1_000;
-/// Timeout for applying a change of a wildcard consumer to all the rooms that match its filter. A shard updates 32,000
-/// rooms a second.
-const ALL_ROOMS_UPDATE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Identifies a consumer that covers all rooms matching a filter: by its owner, name and filter.
-struct FilterConsumerId {
-    user: Handle,
-    name: ConsumerName,
-    filter: SubjectFilter,
+pub(super) struct FilterConsumerId {
+    pub user: Handle,
+    pub name: ConsumerName,
+    pub filter: SubjectFilter,
 }
 
 impl FilterConsumerId {
-    fn matches_room(&self, room: &RoomRow) -> bool {
+    pub fn matches_room(&self, room: &RoomRow) -> bool {
         room.subject.parse().is_ok_and(|subject| self.filter.matches(&subject))
     }
 
@@ -56,156 +47,27 @@ impl FilterConsumerId {
             .any(|wider: SubjectFilter| wider.covers(&self.filter))
     }
 
-    fn not_found(&self, actor: &Handle) -> Failure {
+    pub fn not_found(&self, actor: &Handle) -> Failure {
         let Self { user, name, filter } = self;
-        let has = if user == actor { "you have".into() } else { format!("{user} has") };
-        let message = format!("consumer {name}: {has} no consumer with that name in any room that matches {filter}");
+        let of_user = if user == actor { String::new() } else { format!(" of {user}") };
+        let message = format!("consumer {name}: no room that matches {filter} has a consumer{of_user} with that name");
         Failure::new(ErrorCode::ConsumerNotFound, message)
     }
 }
 
 impl<E: Env> Service<E> {
-    fn room_shards(&self) -> impl Iterator<Item = GroupId> {
+    pub(super) fn room_shards(&self) -> impl Iterator<Item = GroupId> {
         self.shards().ids().filter(|group| !group.is_meta())
     }
 
     /// Returns true if every shard has a consumer with the owner and name in `named`, whose filter is the same or
     /// wider.
-    fn all_shards_have_consumer(&self, named: &FilterConsumerId) -> bool {
+    pub(super) fn all_shards_have_consumer(&self, named: &FilterConsumerId) -> bool {
         self.room_shards().all(|shard| self.shard_has_consumer(shard, named))
     }
 
-    fn shard_has_consumer(&self, shard: GroupId, named: &FilterConsumerId) -> bool {
+    pub(super) fn shard_has_consumer(&self, shard: GroupId, named: &FilterConsumerId) -> bool {
         self.shards().group(shard).is_ok_and(|it| it.view(|machine| named.is_covered_in_shard(machine)))
-    }
-
-    /// Returns true if a consumer that not all shards have is being removed, rather than created. Every change reaches
-    /// the first shard before the others.
-    async fn is_being_removed(&self, named: &FilterConsumerId) -> Outcome<bool> {
-        if !self.room_shards().any(|shard| self.shard_has_consumer(shard, named)) {
-            return Ok(false);
-        }
-        self.shards().barriers(self.room_shards().take(1)).await?;
-        Ok(!self.room_shards().take(1).all(|first| self.shard_has_consumer(first, named)))
-    }
-
-    /// Creates, changes or removes a consumer that covers all rooms matching a filter. The change is made in every
-    /// shard.
-    pub async fn change_filter(&self, caller: &Caller, request: ChangeFilterRequest) -> Outcome<ChangeFilterResponse> {
-        let named = FilterConsumerId {
-            user: caller.user()?.0.clone(),
-            name: request.name.parse()?,
-            filter: request.filter.parse()?,
-        };
-        let kind = match request.kind() {
-            Kind::Put | Kind::Adopt => filter_change::Kind::Put,
-            Kind::Change => filter_change::Kind::Change,
-            Kind::Remove => filter_change::Kind::Remove,
-            Kind::Unspecified => return Err(Failure::invalid("kind: not set, expected put, adopt, change or remove")),
-        };
-        validate_key_header(&named.name, &request.key_header)?;
-        self.shards().barriers(self.room_shards()).await?;
-        if request.kind() == Kind::Adopt && self.all_shards_have_consumer(&named) {
-            return self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {});
-        }
-        if request.kind() == Kind::Adopt && self.is_being_removed(&named).await? {
-            return Err(named.not_found(&named.user));
-        }
-
-        let model = if kind == filter_change::Kind::Put {
-            self.find_template_consumer(&named, &request.key_header).await?
-        } else {
-            None
-        };
-        if request.kind() == Kind::Adopt && model.is_none() {
-            return Err(named.not_found(&named.user));
-        }
-        let change = FilterChange {
-            user: named.user.to_string(),
-            name: request.name,
-            filter: request.filter,
-            kind: kind.into(),
-            change: request.change,
-            key_header: request.key_header,
-            from_earliest: request.from_earliest,
-            model,
-        };
-        // All shards decide alike, so a refusal by the first one leaves all unchanged.
-        let propose = |shard| self.shards().propose_and_see(shard, Command::FilterChange(change.clone()));
-        try_join_all(self.room_shards().take(1).map(propose)).await?;
-        try_join_all(self.room_shards().skip(1).map(propose)).await?;
-        self.wait_until_all_rooms_updated(&named).await.map(|()| ChangeFilterResponse {})
-    }
-
-    /// Finds the existing consumer from which a new wildcard consumer inherits its settings.
-    ///
-    /// The candidates have the same owner and name, and cover either one matching room or a narrower filter. The oldest
-    /// is chosen. Fails if `key_header` is set and a candidate orders its jobs by a different header.
-    async fn find_template_consumer(
-        &self,
-        named: &FilterConsumerId,
-        key_header: &str,
-    ) -> Outcome<Option<FilterConsumer>> {
-        let mut oldest: Option<FilterConsumer> = None;
-        let mut note = |found: FilterConsumer| {
-            if !key_header.is_empty() && found.key_header != key_header {
-                return Err(Failure::invalid(format!(
-                    "cannot update consumer {}: the request names the key header {key_header:?}, but in {} the consumer \
-                     has the key header {:?}, and that setting cannot be changed; create another consumer",
-                    named.name, found.filter, found.key_header
-                )));
-            }
-            if oldest.as_ref().is_none_or(|oldest| found.created_ms < oldest.created_ms) {
-                oldest = Some(found);
-            }
-            Ok(())
-        };
-        for shard in self.room_shards() {
-            let replica = self.shards().group(shard)?;
-            let filters = replica.view(|machine| machine.filter_consumers(&named.user, Some(&named.name)));
-            let is_narrower = |found: &FilterConsumer| found.filter.parse().is_ok_and(|it| named.filter.covers(&it));
-            filters.into_iter().filter(is_narrower).try_for_each(&mut note)?;
-            let mut after = None;
-            loop {
-                after = replica.view(|machine| {
-                    let (page, last) = machine.consumer_page(after.as_ref(), SCAN_BATCH_SIZE);
-                    for (room, found) in page {
-                        let is_named = found.user == named.user.as_str() && found.name == named.name.as_str();
-                        if let Some(row) =
-                            is_named.then(|| machine.room(room)).flatten().filter(|row| named.matches_room(row))
-                        {
-                            note(to_filter_consumer_template(row.subject, found))?;
-                        }
-                    }
-                    Ok::<_, Failure>(last)
-                })?;
-                if after.is_none() {
-                    break;
-                }
-                // Others may use the node between two pages.
-                yield_now().await;
-            }
-        }
-        Ok(oldest)
-    }
-
-    async fn wait_until_all_rooms_updated(
-        &self,
-        FilterConsumerId { user, name, filter }: &FilterConsumerId,
-    ) -> Outcome<()> {
-        let began = now::<E>();
-        for shard in self.room_shards() {
-            let replica = self.shards().group(shard)?;
-            while replica.view(|machine| machine.is_sweeping(user, name, filter)) {
-                if began.elapsed() > ALL_ROOMS_UPDATE_TIMEOUT {
-                    let message =
-                        format!("consumer {name}: the change has not reached all rooms of {filter} yet; it goes on");
-                    return Err(Failure::new(ErrorCode::OutcomeUnknown, message));
-                }
-                replica.wait_applied(replica.applied_index() + 1, STALENESS_CHECK_INTERVAL).await.ok();
-            }
-        }
-        Ok(())
     }
 
     /// Lists the caller's consumers that cover all rooms matching a filter, including those that an interrupted change
@@ -226,7 +88,8 @@ impl<E: Env> Service<E> {
     /// take the jobs.
     pub async fn find_work(&self, caller: &Caller, request: FindWorkRequest) -> Outcome<FindWorkResponse> {
         let (actor, _) = caller.user()?;
-        let (user, name) = parse_consumer_owner_and_name(actor, &request.name)?;
+        let (owner, name) = parse_consumer_name(&request.name)?;
+        let user = owner.unwrap_or_else(|| actor.clone());
         let named = FilterConsumerId { user, name, filter: request.filter.parse()? };
         let ends = now::<E>() + Duration::from_millis(request.wait_ms).min(FETCH_WAIT_MAX);
         let replicas = self.room_shards().map(|shard| self.shards().group(shard)).collect::<Result<Vec<_>, _>>()?;
@@ -235,7 +98,7 @@ impl<E: Env> Service<E> {
         let mut is_current = false;
         loop {
             let applied: Vec<u64> = replicas.iter().map(|replica| replica.applied_index()).collect();
-            let (room_ids, pause) = self.search_rooms_with_jobs(actor, &named, &parked)?;
+            let (room_ids, pause) = self.search_rooms_with_jobs(actor, &named, &parked, request.worker_id)?;
             if !room_ids.is_empty() {
                 return Ok(FindWorkResponse { room_ids });
             }
@@ -268,6 +131,7 @@ impl<E: Env> Service<E> {
         actor: &Handle,
         named: &FilterConsumerId,
         parked: &BTreeSet<RoomId>,
+        worker_id: u64,
     ) -> Outcome<(Vec<bytes::Bytes>, Duration)> {
         let mut ready = Vec::new();
         let mut pause = STALENESS_CHECK_INTERVAL;
@@ -276,15 +140,18 @@ impl<E: Env> Service<E> {
             self.shards().group(shard)?.view(|machine| {
                 let now_ms = estimate_ms.max(machine.log_time());
                 let until_ms = now_ms + STALENESS_CHECK_INTERVAL.as_millis() as u64;
-                let wanted = |room| !parked.contains(&room) && may_fetch_in_room(machine, room, actor, named);
-                for (due_ms, room) in
-                    machine.rooms_with_work((&named.user, &named.name), until_ms, ROOMS_PER_RESPONSE_MAX, wanted)
-                {
-                    // An outage extends leases, but not their times in the index.
-                    let ready_ms = machine.fetch_ready_ms(room, &named.user, &named.name, 0).unwrap_or(0);
-                    match due_ms.max(ready_ms).saturating_sub(now_ms) {
-                        0 => ready.push((due_ms, room)),
-                        ms => pause = pause.min(Duration::from_millis(ms)),
+                let owners = if named.user == *actor { machine.owners_with_work() } else { vec![named.user.clone()] };
+                for owner in &owners {
+                    let consumer = (owner, &named.name);
+                    let wanted =
+                        |room| !parked.contains(&room) && may_fetch_in_room(machine, room, actor, owner, named);
+                    for (due_ms, room) in machine.rooms_with_work(consumer, until_ms, ROOMS_PER_RESPONSE_MAX, wanted) {
+                        // The index knows neither the worker's share, nor the outages that extend leases.
+                        let ready_ms = machine.fetch_ready_ms(room, consumer, 0, worker_id).unwrap_or(0);
+                        match due_ms.max(ready_ms).saturating_sub(now_ms) {
+                            0 => ready.push((due_ms, room)),
+                            ms => pause = pause.min(Duration::from_millis(ms)),
+                        }
                     }
                 }
             });
@@ -297,23 +164,23 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Returns true if `room` matches the filter of the consumer `named`, and `actor` may fetch that consumer's jobs in the
-/// room.
-fn may_fetch_in_room(machine: &Machine, room: RoomId, actor: &Handle, named: &FilterConsumerId) -> bool {
-    let readable = |user| machine.room_access(room, user).filter(|(row, may)| may.subscribe && row.closed_ms == 0);
-    if !readable(&named.user).is_some_and(|(row, _)| named.matches_room(&row)) {
+/// Returns true if `room` matches the filter of `named`, and `actor` may fetch the jobs of the consumer that `owner` has
+/// there under that name.
+fn may_fetch_in_room(
+    machine: &Machine,
+    room: RoomId,
+    actor: &Handle,
+    owner: &Handle,
+    named: &FilterConsumerId,
+) -> bool {
+    let Some((row, may)) = machine.room_access(room, actor) else { return false };
+    if !may.subscribe || row.closed_ms != 0 || !named.matches_room(&row) {
         return false;
     }
     let is_shared = || {
-        let users = machine.consumer_shared_with(room, &named.user, &named.name);
+        let users = machine.consumer_shared_with(room, owner, &named.name);
         users.is_some_and(|users| users.iter().any(|user| user == actor.as_str()))
     };
-    *actor == named.user || readable(actor).is_some_and(|(_, may)| may.manage || is_shared())
-}
-
-/// Converts the consumer of one room to the template for a consumer over a filter. The paused state is not copied,
-/// because it is meant for that room only.
-fn to_filter_consumer_template(subject: String, consumer: Consumer) -> FilterConsumer {
-    let Consumer { name, settings, key_header, created_ms, rate, .. } = consumer;
-    FilterConsumer { filter: subject, name, settings, key_header, created_ms, rate, ..FilterConsumer::default() }
+    let is_meant = named.user == *owner || machine.consumer_owners(room, actor, &named.name) == [owner.clone()];
+    is_meant && (actor == owner || may.manage || is_shared())
 }

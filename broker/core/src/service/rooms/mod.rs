@@ -1,12 +1,14 @@
 //! Rooms: reading them, and changing their rosters by signed events. Events are verified here as well as in `apply`,
 //! so that a bad one costs no log entry.
 
+mod consumer_access;
 pub(super) mod consumers;
 pub(super) mod directory;
 mod entry_keys;
 pub(super) mod ephemeral;
 pub(super) mod epochs;
 mod erasure;
+mod filter_changes;
 mod filters;
 mod keyrings;
 pub(super) mod messages;

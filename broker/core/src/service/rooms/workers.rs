@@ -16,7 +16,8 @@ use unibus_proto::subject::{SubjectFilter, matches};
 use unibus_proto::v1::{Consumer, RoomRef};
 use unibus_raft_store::env::Env;
 
-use super::consumers::{ConsumerBacklog, parse_consumer_owner_and_name};
+use super::consumer_access::parse_consumer_name;
+use super::consumers::ConsumerBacklog;
 use crate::service::permit::{Action, RoomLookup};
 use crate::service::{Caller, Service};
 
@@ -40,6 +41,7 @@ pub(in crate::service) type WorkerConnections = Mutex<Vec<Weak<Presence>>>;
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct WorkerRegistration {
     rooms: WorkerScope,
+    /// The actor, unless the request names another user's consumer.
     owner: Handle,
     name: ConsumerName,
     actor: Handle,
@@ -52,10 +54,10 @@ enum WorkerScope {
     Filter(String),
 }
 
-/// The workers that are connected to all reachable nodes, indexed by consumer owner, consumer name and room id. The
-/// room id is empty for a worker of a filter.
+/// The workers that are connected to all reachable nodes, indexed by consumer name and room id. The room id is empty
+/// for a worker of a filter.
 #[derive(Default)]
-pub(in crate::service) struct WorkerIndex(BTreeMap<(String, String, Bytes), Vec<Worker>>);
+pub(in crate::service) struct WorkerIndex(BTreeMap<(String, Bytes), Vec<Worker>>);
 
 /// The owner of a consumer, and the users with whom it is shared.
 pub(in crate::service) fn consumer_owner_and_sharers(consumer: &Consumer) -> Vec<String> {
@@ -83,7 +85,8 @@ impl<E: Env> Service<E> {
 
     fn record_worker_request(&self, presence: &Arc<Presence>, caller: &Caller, rooms: WorkerScope, name: &str) {
         let Ok((actor, _)) = caller.user() else { return };
-        let Ok((owner, name)) = parse_consumer_owner_and_name(actor, name) else { return };
+        let Ok((owner, name)) = parse_consumer_name(name) else { return };
+        let owner = owner.unwrap_or_else(|| actor.clone());
         let mut seen = presence.0.lock();
         if seen.is_empty() {
             let mut all = self.inner.presences.lock();
@@ -142,7 +145,7 @@ impl<E: Env> Service<E> {
         let mut census = WorkerIndex::default();
         for report in reports {
             for worker in report.filter(|report| !report.has_too_many)?.workers {
-                let key = (worker.owner.clone(), worker.name.clone(), worker.room_id.clone());
+                let key = (worker.name.clone(), worker.room_id.clone());
                 census.0.entry(key).or_default().push(worker);
             }
         }
@@ -156,8 +159,8 @@ impl<E: Env> Service<E> {
         }
     }
 
-    /// Fills in a consumer's number of connected workers (`workers`), and whether its owner has lost access to the room
-    /// (`owner_lacks_access`).
+    /// Fills in a consumer's number of connected workers (`workers`), and whether all its users have lost access to the
+    /// room (`owner_lacks_access`).
     pub(in crate::service) fn count_workers(&self, todo: &mut ConsumerBacklog, census: Option<&WorkerIndex>) {
         let consumer = &todo.consumer;
         let users = consumer_owner_and_sharers(consumer);
@@ -165,19 +168,26 @@ impl<E: Env> Service<E> {
         // A worker with a long job need not say anything until the job's time is over.
         let holds_jobs = consumer.unacked > consumer.waiting;
         let busy_ms = consumer.settings.filter(|_| holds_jobs).map_or(0, |settings| settings.ack_wait_ms);
+        let means_consumer = |worker: &Worker| {
+            let (Ok(actor), Ok(name)) = (worker.actor.parse(), worker.name.parse()) else { return false };
+            let Ok(replica) = self.shards().group(todo.shard) else { return false };
+            let owners = replica.view(|machine| machine.consumer_owners(todo.room, &actor, &name));
+            worker.owner == worker.actor && matches!(&owners[..], [owner] if owner.as_str() == consumer.user)
+        };
         let counts = |worker: &&Worker| {
             worker.idle_ms <= WORKER_IDLE_MAX_MS.max(busy_ms)
                 && (worker.filter.is_empty() || matches(&worker.filter, &consumer.subject))
+                && (worker.owner == consumer.user || means_consumer(worker))
                 && may_work(&worker.actor)
         };
         let count = |census: &WorkerIndex, room_id: Bytes| {
-            let found = census.0.get(&(consumer.user.clone(), consumer.name.clone(), room_id));
+            let found = census.0.get(&(consumer.name.clone(), room_id));
             found.into_iter().flatten().filter(&counts).count() as u32
         };
 
         // The worker of a filter also fetches from the room, perhaps through another node.
         let workers = census.map(|census| count(census, todo.room.to_bytes()).max(count(census, Bytes::new())));
-        let owner_lacks_access = !may_work(&consumer.user);
+        let owner_lacks_access = !users.iter().any(|user| may_work(user));
         todo.consumer.workers = workers;
         todo.consumer.owner_lacks_access = owner_lacks_access;
     }
