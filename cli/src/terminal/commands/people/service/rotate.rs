@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use unibus_client::e2e::Trust;
 use unibus_client::state::{Entry, RoomState, StateKind};
-use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Unibus, is_keeper};
+use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Handover, Unibus, is_keeper};
 use unibus_host::files::{CredentialBundle, Identity, trust_path};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -28,6 +28,8 @@ use crate::terminal::args::ServiceRotateArgs;
 
 /// Maximum number of characters of a schedule's body that the confirmation shows.
 const BODY_PREVIEW_CHARACTERS: usize = 200;
+/// Maximum number of a room's delayed messages that the confirmation shows, so that they hide no repeating schedule.
+const DELAYED_PREVIEWS_MAX: usize = 20;
 
 /// The place to which `service rotate` writes the service's new secret.
 enum SecretDestination {
@@ -303,31 +305,47 @@ impl Rotation<'_> {
             return left;
         }
 
-        for (state, entry) in &schedules {
-            let body = entry.value().map(|body| String::from_utf8_lossy(body)).unwrap_or_default();
-            let body: String = body.chars().take(BODY_PREVIEW_CHARACTERS).collect();
-            let when = entry.when().map(|when| describe_times(&when)).unwrap_or_default();
-            self.out.notify(format!("schedule {:?} in {}, {when}: {body:?}", entry.name, state.subject()));
-        }
+        schedules.iter().for_each(|(state, entries)| self.show_schedules(state, entries));
         let consequence = "these schedules will be signed with the new secret, and go on firing";
         let is_confirmed = match self.args.leaked {
             true => self.cx.is_vouched_for(consequence, name),
             false => self.cx.confirm_loss(consequence, name).is_ok(),
         };
-        for (state, entry) in &schedules {
-            let why = match is_confirmed {
-                true => Box::pin(state.sign_again(entry)).await.err().map(|error| error.to_string()),
-                false => Some("it was not confirmed".into()),
+        for (state, entries) in schedules {
+            let mut done = Handover::default();
+            let failure = match is_confirmed {
+                true => state.sign_all_again(entries, &mut done).await.err().map(|error| error.to_string()),
+                false => Some("they were not confirmed".into()),
             };
-            left.extend(why.map(|why| {
+            let subject = state.subject();
+            left.extend(done.left.iter().map(|(_, error)| error.to_string()).chain(failure).map(|why| {
                 format!(
-                    "a schedule was not signed again ({why}); to keep it, run as {name}: unibusctl schedule resume {} {:?}",
-                    state.subject(),
-                    entry.name
+                    "schedules of {subject} were not signed again ({why}); to keep them, run as {name}: unibusctl \
+                     schedule resume {subject}{}",
+                    if self.args.leaked { "" } else { " NAME" }
                 )
             }));
         }
         left
+    }
+
+    /// Prints a room's repeating schedules and its first delayed messages.
+    fn show_schedules(&self, state: &RoomState, entries: &[Entry]) {
+        let subject = state.subject();
+        let (repeating, delayed): (Vec<_>, Vec<_>) =
+            entries.iter().partition(|entry| entry.when().is_some_and(|when| when.timetable().repeats()));
+        for entry in repeating.iter().chain(delayed.iter().take(DELAYED_PREVIEWS_MAX)) {
+            let body = entry.value().map(|body| String::from_utf8_lossy(body)).unwrap_or_default();
+            let body: String = body.chars().take(BODY_PREVIEW_CHARACTERS).collect();
+            let when = entry.when().map(|when| describe_times(&when)).unwrap_or_default();
+            self.out.notify(format!("schedule {:?} in {subject}, {when}: {body:?}", entry.name));
+        }
+        if delayed.len() > DELAYED_PREVIEWS_MAX {
+            self.out.notify(format!(
+                "{subject} has {} delayed messages in all; to see them, run: unibusctl schedule list {subject} --bodies",
+                delayed.len()
+            ));
+        }
     }
 
     fn print_rotation_result(
@@ -386,18 +404,18 @@ impl Rotation<'_> {
 
 /// Returns the schedules that `service` has created in `room`, each with the `RoomState` through which it can be
 /// changed.
-async fn list_service_schedules(service: &Unibus, room: &Room) -> Result<Vec<(RoomState, Entry)>> {
+async fn list_service_schedules(service: &Unibus, room: &Room) -> Result<Option<(RoomState, Vec<Entry>)>> {
     let step = format!("list the schedules of {}", room.subject);
     match service.client().has_state(room, StateKind::Schedule).await {
         Ok(true) => {}
         // A guest may not read the room.
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden) => {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        none => return none.map(|_| Vec::new()).during(&step),
+        none => return none.map(|_| None).during(&step),
     }
     let state = service.state(&room.subject).await.during(&step)?;
     let mut entries = state.list_of(StateKind::Schedule, "").await.during(&step)?.entries;
     entries.retain(|entry| entry.user == service.identity().handle.as_str());
-    Ok(entries.into_iter().map(|entry| (state.clone(), entry)).collect())
+    Ok((!entries.is_empty()).then_some((state, entries)))
 }
