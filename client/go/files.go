@@ -113,6 +113,10 @@ func (r *Room) putFile(
 	if err := r.check(nil, o); err != nil {
 		return File{}, err
 	}
+	if o.due != nil {
+		err := fault.New(fault.Invalid, "put %.80q: a file cannot be delayed", name)
+		return File{}, fault.Advise(err, "store the file now, and delay a message that has its sequence")
+	}
 	if !r.info.Policy.Persist || !utf8.ValidString(name) {
 		const problem = "put %.80q: expected a name in UTF-8 and a room that stores messages"
 		return File{}, fault.New(fault.Invalid, problem, name)

@@ -33,6 +33,7 @@ type publishOptions struct {
 	id          *v1.MessageId
 	keepsFirst  bool
 	ttl         time.Duration
+	due         *When
 	replyTo     *v1.Position
 	upload      *v1.Upload
 	traceparent string
@@ -91,11 +92,15 @@ func TTL(ttl time.Duration) PublishOption { return func(o *publishOptions) { o.t
 
 // Ack confirms that a message is on the disks of a majority of the nodes, or was sent to an ephemeral room.
 type Ack struct {
-	// Sequence is 0 in an ephemeral room.
+	// Sequence is 0 in an ephemeral room, and for a delayed message.
 	Sequence uint64
 	Time     time.Time
 	// Duplicate is true if the room already had a message with this [ID]. Sequence is then that message's.
 	Duplicate bool
+	// Schedule is the name under which a message with [Delay] or [DelayUntil] waits. [State.Unschedule] cancels it.
+	Schedule string
+	// Due is the time at which a delayed message is published, or the first one with its [ID].
+	Due time.Time
 }
 
 // Pending is the answer to a message that is on its way. If the message fails and Wait is never called, [Bus.Close]
@@ -106,6 +111,8 @@ type Pending struct {
 	// judgement is nil for a message without an id.
 	judgement *judgement
 	verdict   *Comparison
+	// delayed is nil for a message without a delay.
+	delayed *delayedMessage
 	// The lock of unseen guards these.
 	isSeen    bool
 	isCounted bool
@@ -120,7 +127,11 @@ func (p *Pending) Wait(ctx context.Context) (Ack, error) {
 		return Ack{}, p.room.publisher.Doubt(m, fault.Ended(ctx))
 	}
 
-	ack := Ack{m.Sequence, time.UnixMilli(int64(m.TimeMs)), m.IsDuplicate}
+	ack := Ack{Sequence: m.Sequence, Time: time.UnixMilli(int64(m.TimeMs)), Duplicate: m.IsDuplicate}
+	if p.delayed != nil {
+		ack.Schedule = p.delayed.name
+		ack.Due = p.delayed.due
+	}
 	err := m.Err
 	var content Comparison
 	if j != nil {
@@ -187,6 +198,9 @@ func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResu
 		onResult(sequence, err)
 	}
 	m.OnResult = finish
+	if o.due != nil {
+		return p, r.submitDelayed(ctx, p, o)
+	}
 	if o.id != nil {
 		p.judgement = r.newJudgement(body, o, finish)
 		m.ID = p.judgement.id
@@ -217,6 +231,10 @@ func (r *Room) check(body []byte, o publishOptions) error {
 		return invalid("found KeepFirst without an ID, expected both")
 	case o.ttl != 0 && o.ttl < time.Millisecond:
 		return invalid("the time to live is %v, expected at least 1ms", o.ttl)
+	case o.ttl != 0 && o.due != nil:
+		return invalid("found a TTL, which a delayed message cannot have; leave one of the two out")
+	case o.due != nil && !r.info.Policy.Persist:
+		return invalid("the room is ephemeral, and cannot hold a delayed message; use a stored room")
 	case (o.id != nil || o.ttl != 0) && !r.info.Policy.Persist:
 		return invalid("an ephemeral room takes neither an id nor a time to live")
 	}

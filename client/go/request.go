@@ -302,8 +302,8 @@ func (r *Room) Request(ctx context.Context, body []byte, options ...PublishOptio
 }
 
 func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Message, error) {
-	if o.id != nil || o.ttl != 0 {
-		return nil, fault.New(fault.Invalid, "request to %s: a request takes neither ID nor TTL", r.Subject())
+	if o.id != nil || o.ttl != 0 || o.due != nil {
+		return nil, fault.New(fault.Invalid, "request to %s: a request takes no ID, TTL or delay", r.Subject())
 	}
 	if err := r.check(body, o); err != nil {
 		return nil, err

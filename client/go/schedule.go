@@ -60,7 +60,8 @@ func ScheduleHeader(name, value string) WriteOption {
 }
 
 // Schedule has the cluster publish a message in the room later, once or repeatedly. It replaces a schedule of the same
-// name. Each message has the headers unibus-schedule and unibus-due.
+// name. Each message has the headers unibus-schedule and unibus-due. A single message needs no name if it is published
+// with [Delay].
 func (s *State) Schedule(
 	ctx context.Context, name string, when When, body []byte, options ...WriteOption,
 ) (Written, error) {

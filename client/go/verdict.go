@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"sync"
 	"time"
 
@@ -300,9 +301,12 @@ func (r *Room) conclude(j *judgement, content Comparison) {
 	j.content = content
 	switch {
 	case content == ContentDifferent && !j.keepsFirst:
-		const problem = "publish to %s: the message was not stored, because its id was already used for different " +
-			"content, at sequence %d"
-		j.finish(fault.New(fault.IDReused, problem, r.Subject(), j.sequence))
+		const problem = "publish to %s: the message was not stored, because its id was already used for different content"
+		err := fault.New(fault.IDReused, problem, r.Subject())
+		if j.sequence > 0 {
+			err.Message += fmt.Sprint(", at sequence ", j.sequence)
+		}
+		j.finish(err)
 		return
 	case content != ContentUnknown:
 	case !j.isSkipped:

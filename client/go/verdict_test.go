@@ -25,7 +25,7 @@ func TestOtherContentUnderAKnownIDFailsUnlessTheFirstIsKept(t *testing.T) {
 		var verdict Comparison
 		for _, wanted := range []*Comparison{nil, &verdict} {
 			kept := ok(s.room.Publish(s.ctx, []byte("refunded"), ID("order-7"), KeepFirst(), Verdict(wanted)))
-			same(t, "kept", kept, Ack{first.Sequence, kept.Time, true})
+			same(t, "kept", kept, Ack{Sequence: first.Sequence, Time: kept.Time, Duplicate: true})
 		}
 		same(t, "verdict", verdict, ContentDifferent)
 		fails(t, errorOf(s.room.Publish(s.ctx, nil, KeepFirst())), ErrInvalid, "without an ID")

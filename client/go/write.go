@@ -85,6 +85,8 @@ type write struct {
 	body      []byte
 	times     *v1.Timetable
 	isRemoval bool
+	// id is set for a delayed message that the room takes only once.
+	id *v1.MessageId
 	// verifiedTTLMs is the time to live that a put with keepExpiry signs. If it is 0, the nodes state that time.
 	verifiedTTLMs uint64
 }
@@ -283,6 +285,7 @@ func (s *State) send(ctx context.Context, w write, content *v1.StateContent) (*v
 		IfRevision: w.ifRevision,
 		Fence:      w.fence,
 		KeepExpiry: w.keepExpiry,
+		Id:         w.id,
 		WriterId:   writer.id,
 		Number:     writer.number,
 	}, route)

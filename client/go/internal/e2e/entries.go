@@ -16,6 +16,9 @@ import (
 	v1 "unibus/v1"
 )
 
+// A writer keeps this many keyrings of delayed messages derived, which is twice what ten years need.
+const delayKeyringsMax = 128
+
 // Entries seals and opens the keys, locks and schedules of one encrypted or signed room. It follows
 // docs/internals/state.md, and is safe for concurrent use.
 type Entries struct {
@@ -26,11 +29,14 @@ type Entries struct {
 	isEncrypted bool
 	keyrings    *keyringCache
 
-	// writing guards own and isStored.
+	// writing guards own, delays and stored.
 	writing chan struct{}
 	own     *ownKeyring
-	// isStored is set if this program has stored own. Usually an earlier one has, which only a write finds out.
-	isStored bool
+	// delays holds the keyrings of delayed messages that go with own, by period.
+	delays map[uint64]*ownKeyring
+	// stored has the keyrings that this program has stored since it derived own. Usually an earlier program has stored
+	// them, which only a write finds out.
+	stored map[hash]bool
 }
 
 // NewEntries returns the seals of a room whose protection was verified. Nothing is sent yet.
@@ -86,11 +92,13 @@ func (e *Entries) Seal(
 	sealed := Sealed{Content: content}
 	if e.isEncrypted {
 		var err error
-		if sealed.own, err = e.current(ctx); err != nil {
+		var shared *ownKeyring
+		if sealed.own, shared, err = e.current(ctx, terms); err != nil {
 			return Sealed{}, err
 		}
-		ring := sealed.own.ring
-		if kind == v1.StateKind_STATE_KIND_SCHEDULE && !sealed.own.audience.roster.policy.ShareHistory {
+		ring := shared.ring
+		repeats := terms.GetTimetable().GetEveryMs() > 0 || terms.GetTimetable().GetCalendar() != nil
+		if repeats && !sealed.own.audience.roster.policy.ShareHistory {
 			if ring, err = sealed.own.storeForSchedule(ctx, name, body); err != nil {
 				return Sealed{own: sealed.own}, err
 			}
@@ -122,21 +130,46 @@ func (e *Entries) lock(ctx context.Context) error {
 
 func (e *Entries) unlock() { <-e.writing }
 
-// current returns the keyring for the next write.
-func (e *Entries) current(ctx context.Context) (*ownKeyring, error) {
+// current returns the keyring of the state for the next write, and the one that an entry with these terms shares with
+// others.
+func (e *Entries) current(ctx context.Context, terms *v1.StateTerms) (own, shared *ownKeyring, err error) {
 	if err := e.lock(ctx); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer e.unlock()
-	if e.own != nil && e.own.isCurrent() {
+	if e.own == nil || !e.own.isCurrent() {
+		if err := e.derive(ctx); err != nil {
+			return nil, nil, err
+		}
+	}
+	shared, err = e.sharedKeyring(terms)
+	return e.own, shared, err
+}
+
+// sharedKeyring returns the keyring that an entry with these terms shares with others. The caller holds the lock.
+func (e *Entries) sharedKeyring(terms *v1.StateTerms) (*ownKeyring, error) {
+	period := delayPeriod(terms)
+	if period == 0 {
 		return e.own, nil
 	}
-	err := e.derive(ctx)
-	return e.own, err
+	if known := e.delays[period]; known != nil {
+		return known, nil
+	}
+
+	derived, err := e.own.forDelays(period)
+	if err != nil {
+		return nil, err
+	}
+	if len(e.delays) >= delayKeyringsMax {
+		clear(e.delays)
+	}
+	e.delays[period] = derived
+	return derived, nil
 }
 
 func (e *Entries) derive(ctx context.Context) (err error) {
-	e.isStored = false
+	e.delays = map[uint64]*ownKeyring{}
+	e.stored = map[hash]bool{}
 	e.own, err = e.keys.newOwnKeyring(ctx, e.room, true)
 	return err
 }
@@ -150,19 +183,25 @@ func (e *Entries) Renew(ctx context.Context, refused Sealed) error {
 		return err
 	}
 	defer e.unlock()
-	if e.isStored && e.own != refused.own {
-		// A concurrent write has renewed the keyring.
-		return nil
-	}
 
-	if err := e.derive(ctx); err != nil {
+	// Otherwise a concurrent write has read the readers since the content was sealed.
+	isFirst := len(e.stored) == 0 || e.own == refused.own
+	if isFirst {
+		if err := e.derive(ctx); err != nil {
+			return err
+		}
+	}
+	shared, err := e.sharedKeyring(refused.Content.GetTerms())
+	if err != nil || e.stored[shared.ring.id] {
 		return err
 	}
-	if err := e.own.put(ctx); err != nil {
+	if err := shared.put(ctx); err != nil {
 		return err
 	}
-	e.isStored = true
-	e.ShareOrWarn(ctx)
+	e.stored[shared.ring.id] = true
+	if isFirst {
+		e.ShareOrWarn(ctx)
+	}
 	return nil
 }
 
@@ -177,7 +216,7 @@ func (e *Entries) ReadReaders(ctx context.Context) error {
 
 // IsFresh reports whether an entry's keyring was made for the readers for whom this device would seal it now.
 func (e *Entries) IsFresh(ctx context.Context, kind v1.StateKind, keyringID []byte) (bool, error) {
-	own, err := e.current(ctx)
+	own, _, err := e.current(ctx, nil)
 	if err != nil {
 		return false, err
 	}
@@ -186,7 +225,7 @@ func (e *Entries) IsFresh(ctx context.Context, kind v1.StateKind, keyringID []by
 		return false, err
 	}
 	wanted := own.ring.terms
-	// Each schedule may have an audience hash of its own.
+	// The keyrings of schedules and of delayed messages have audience hashes of their own.
 	hasAudience := kind == v1.StateKind_STATE_KIND_SCHEDULE || bytes.Equal(ring.terms.AudienceHash, wanted.AudienceHash)
 	return ring.terms.Epoch == wanted.Epoch && bytes.Equal(ring.terms.RosterHash, wanted.RosterHash) && hasAudience, nil
 }

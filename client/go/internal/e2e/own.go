@@ -3,13 +3,13 @@ package e2e
 import (
 	"bytes"
 	"context"
-	"errors"
+	"encoding/binary"
 	"math"
+	"math/bits"
 	"slices"
 
 	"google.golang.org/protobuf/proto"
 
-	"unibus/internal/fault"
 	"unibus/internal/feature"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -61,8 +61,35 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 	return o, nil
 }
 
-// storeForSchedule stores a keyring for one schedule with one body. Later members are given the keyrings of current
-// entries, and a shared one would also open the messages that other schedules have published before they joined.
+// delayPeriod returns the middle of the period in which a delayed message is due, in milliseconds since the Unix epoch,
+// or 0 for any other entry. The messages of a period share a keyring, as docs/internals/state.md explains.
+func delayPeriod(terms *v1.StateTerms) uint64 {
+	var delayMs uint64
+	switch times := terms.GetTimetable().GetTimes().(type) {
+	case *v1.Timetable_AfterMs:
+		delayMs = times.AfterMs
+	case *v1.Timetable_AtMs:
+		delayMs = max(times.AtMs, terms.SignedMs) - terms.SignedMs
+	default:
+		return 0
+	}
+	const hourMs uint64 = 3_600_000
+	lengthMs := hourMs << (bits.Len64(max(delayMs/hourMs/4, 1)) - 1)
+	return (terms.SignedMs+delayMs)/lengthMs*lengthMs + lengthMs/2
+}
+
+// forDelays derives the keyring of a period's delayed messages from that of the state, which every later member gets.
+func (o *ownKeyring) forDelays(period uint64) (*ownKeyring, error) {
+	terms := proto.CloneOf(o.ring.terms)
+	sum := signed.Sum(binary.BigEndian.AppendUint64(terms.AudienceHash, period))
+	copy(sum[:], "delayed:")
+	terms.AudienceHash = sum[:]
+	ring, err := o.keys.deriveKeyring(terms, 0)
+	return &ownKeyring{keys: o.keys, audience: o.audience, ring: ring}, err
+}
+
+// storeForSchedule stores a keyring for one repeating schedule with one body. Later members are given the keyrings of
+// all such schedules, and a shared one would also open the messages that others have published before they joined.
 func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []byte) (*keyring, error) {
 	nameSum := signed.Sum([]byte(name))
 	bodySum := signed.Sum(body)
@@ -77,12 +104,7 @@ func (o *ownKeyring) storeForSchedule(ctx context.Context, name string, body []b
 		return nil, err
 	}
 
-	err = (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring}).put(ctx)
-	if errors.Is(err, fault.QuotaExceeded) {
-		const remedy = "each schedule needs a keyring of its own, unless the room shares its history"
-		return nil, fault.Advise(fault.Of(err), remedy)
-	}
-	return ring, err
+	return ring, (&ownKeyring{keys: o.keys, audience: o.audience, ring: ring}).put(ctx)
 }
 
 // put stores the keyring with a wrap for each reader but this device, which derives it.

@@ -19,6 +19,8 @@ import (
 const (
 	pendingMax      = 4096
 	pendingBytesMax = 8 << 20
+	// Each message that bypasses the stream is a call of its own. This many keep the nodes' fsyncs busy.
+	bypassingMax = 256
 )
 
 // Message is a message on its way to a room. Its result is set when Done is closed.
@@ -68,6 +70,8 @@ type Publisher struct {
 	queue        []*Message
 	pending      int
 	pendingBytes int
+	// bypassing counts the pending messages that do not travel on the stream.
+	bypassing int
 	// progress is closed when a message is answered. It is nil while nobody waits for that.
 	progress  chan struct{}
 	isRunning bool
@@ -142,15 +146,47 @@ func (p *Publisher) await(ctx context.Context) {
 
 // Enqueue takes a message, and waits only while too many are unanswered. After an error it was not taken.
 func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.admit(ctx, m, false); err != nil {
+		return err
+	}
+	p.queue = append(p.queue, m)
+	p.wakeSender()
+	return nil
+}
+
+// Bypass is like Enqueue for a message that send delivers in a call of its own, so that it keeps no order.
+func (p *Publisher) Bypass(ctx context.Context, m *Message, send func(context.Context) error) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.admit(ctx, m, true); err != nil {
+		return err
+	}
+	p.bypassing++
+	go func() {
+		err := send(p.conn.Life())
+		m.isInDoubt = err != nil && fault.Of(err).Retry == fault.SameID
+		p.mu.Lock()
+		p.bypassing--
+		p.mu.Unlock()
+		p.finish(m, err)
+	}()
+	return nil
+}
+
+// admit waits until the publisher has space for a message, and counts it as unanswered. The caller holds the lock.
+func (p *Publisher) admit(ctx context.Context, m *Message, bypasses bool) error {
 	m.Done = make(chan struct{})
 	m.size = len(m.Body) + len(m.ID.GetText())
 	for _, header := range m.Headers {
 		m.size += len(header.Name) + len(header.Value)
 	}
 
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for ctx.Err() == nil && !p.isClosed && (p.pending >= pendingMax || p.pendingBytes >= pendingBytesMax) {
+	isFull := func() bool {
+		return p.pending >= pendingMax || p.pendingBytes >= pendingBytesMax || bypasses && p.bypassing >= bypassingMax
+	}
+	for ctx.Err() == nil && !p.isClosed && isFull() {
 		p.await(ctx)
 	}
 	if p.isClosed {
@@ -163,14 +199,12 @@ func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
 		return Closed()
 	}
 
-	p.queue = append(p.queue, m)
 	p.pending++
 	p.pendingBytes += m.size
 	if !p.isRunning {
 		p.isRunning = true
 		go p.sender.run()
 	}
-	p.wakeSender()
 	return nil
 }
 
