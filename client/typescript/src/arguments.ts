@@ -59,6 +59,14 @@ export function milliseconds(name: string, value: unknown): number | undefined {
   return Math.ceil(value);
 }
 
+/** Returns a time in milliseconds since the Unix epoch. */
+export function epochMs(name: string, value: unknown): number | undefined {
+  if (value !== undefined && !(isDate(value) && value.getTime() >= 0)) {
+    throw wrong(name, "a valid Date", value);
+  }
+  return value?.getTime();
+}
+
 export function callable(name: string, value: unknown): void {
   if (typeof value !== "function") {
     throw wrong(name, "a function", value);

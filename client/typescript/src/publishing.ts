@@ -1,5 +1,5 @@
 import { type Abortable, type Body, bytes, checkSignal, headerPairs, type HeadersInit } from "./arguments.js";
-import { known, milliseconds, text } from "./arguments.js";
+import { epochMs, known, milliseconds, text } from "./arguments.js";
 import { admit, Call, type Plan } from "./call.js";
 import type { Engine } from "./engine.js";
 import { cancelled, UnibusError } from "./errors.js";
@@ -17,6 +17,14 @@ export interface PublishOptions extends Abortable {
   headers?: HeadersInit | undefined;
   /** Milliseconds after which the message expires. */
   ttl?: number | undefined;
+  /**
+   * Milliseconds for which the cluster holds the message before it publishes it. Such a message has at most 64 KiB and
+   * no `ttl`, and keeps no order with others. With an `id`, a repeat has no effect, even if the message was published
+   * or cancelled since.
+   */
+  delay?: number | undefined;
+  /** Like `delay`, until this time. A time in the past publishes the message at once. */
+  at?: Date | undefined;
 }
 
 /**
@@ -28,12 +36,17 @@ export type Comparison = "same" | "different" | "unknown";
 
 /** The confirmation of a publish. In a stored room, a majority of the nodes has the message on disk. */
 export interface Ack {
+  /** It is 0 for a delayed message. */
   readonly sequence: number;
   readonly time: Date;
   /** True if the room had a message with this id already, which `sequence` and `time` then describe. */
   readonly duplicate: boolean;
   /** Absent if the message has no id, or a new one. */
   readonly content?: Comparison;
+  /** The name under which a delayed message waits. `State.unschedule` cancels it. */
+  readonly schedule?: string;
+  /** The time at which a delayed message is published, or the first one with its id. */
+  readonly due?: Date;
 }
 
 /** An enqueued message. */
@@ -51,12 +64,23 @@ export interface Destination {
 
 /** @internal */
 export function checkPublish(options: PublishOptions): PublishOptions {
-  return known(options, "id", "keepFirst", "headers", "ttl", "signal");
+  return known(options, "id", "keepFirst", "headers", "ttl", "delay", "at", "signal");
 }
 
-function toAck(stored: { sequence: number; time_ms: number; duplicate: boolean; content?: Comparison }): Ack {
-  const ack = { sequence: stored.sequence, time: new Date(stored.time_ms), duplicate: stored.duplicate };
-  return stored.content === undefined ? ack : { ...ack, content: stored.content };
+interface DescribedAck extends Omit<Ack, "time" | "due"> {
+  time_ms: number;
+  due_ms?: number;
+}
+
+function toAck({ sequence, time_ms, duplicate, content, schedule, due_ms }: DescribedAck): Ack {
+  return {
+    sequence,
+    time: new Date(time_ms),
+    duplicate,
+    ...(content !== undefined && { content }),
+    ...(schedule !== undefined && { schedule }),
+    ...(due_ms !== undefined && { due: new Date(due_ms) }),
+  };
 }
 
 /** @internal Publishes to one room. */
@@ -78,9 +102,10 @@ export class Publisher {
 
   /** Hands a message to the library before it returns, so that messages keep the order of the calls. */
   send(body: Body, options: PublishOptions, signal: AbortSignal | undefined, replyTo?: string): Promise<Ack> {
-    const { id, keepFirst, headers, ttl } = options;
+    const { id, keepFirst, headers, ttl, delay, at } = options;
+    const isTimed = ttl !== undefined || delay !== undefined || at !== undefined;
     let request: string | object = this.#plain;
-    if (id !== undefined || keepFirst || headers !== undefined || ttl !== undefined || replyTo !== undefined) {
+    if (id !== undefined || keepFirst || headers !== undefined || isTimed || replyTo !== undefined) {
       request = {
         op: "publish",
         to: this.#to,
@@ -88,6 +113,8 @@ export class Publisher {
         keep_first: keepFirst,
         headers: headerPairs(headers),
         ttl_ms: milliseconds("ttl", ttl),
+        delay_ms: delay === 0 ? 0 : milliseconds("delay", delay),
+        at_ms: epochMs("at", at),
         reply_to: replyTo,
       };
     }

@@ -1,7 +1,5 @@
-import { isDate } from "node:util/types";
-
 import { type Abortable, type Body, bytes, headerPairs, type HeadersInit, integer, known } from "./arguments.js";
-import { milliseconds, text, wrong } from "./arguments.js";
+import { epochMs, milliseconds, text, wrong } from "./arguments.js";
 import { Call, nothing, type Plan } from "./call.js";
 import type { Engine } from "./engine.js";
 import { type DescribedEntry, type DescribedSchedule, Entry, Schedule, type Snapshot, toDate } from "./entry.js";
@@ -136,12 +134,9 @@ export class State {
   async schedule(name: string, body: Body, options: ScheduleOptions): Promise<Written> {
     known(options, "after", "at", "every", "cron", "zone", "headers", "ifRevision", "fence", "signal");
     const { after, at, every, cron, zone, headers } = options;
-    if (at !== undefined && !(isDate(at) && at.getTime() >= 0)) {
-      throw wrong("at", "a valid Date", at);
-    }
     const times = {
       after_ms: after === 0 ? 0 : milliseconds("after", after),
-      at_ms: at?.getTime(),
+      at_ms: epochMs("at", at),
       every_ms: milliseconds("every", every),
       cron: cron === undefined ? cron : text("cron", cron),
       zone: zone === undefined ? zone : text("zone", zone),

@@ -6,6 +6,7 @@ import asyncio
 import functools
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from datetime import datetime
 from typing import TYPE_CHECKING, cast, final
 
 from . import _files, _requests
@@ -17,7 +18,7 @@ from ._files import PathOrFile
 from ._handlers import run_handlers
 from ._loop import LoopConnection
 from ._monitor import ConnectionEvent, ConnectionState, Health, Monitor, Stats, error_of
-from ._requests import Start, count, encode, milliseconds, pairs, to_bytes
+from ._requests import Start, count, encode, epoch_ms, milliseconds, milliseconds_or_zero, pairs, to_bytes
 from ._state import State
 from ._values import Ack, Body, File, Headers, Member, Message, Reply, Response, Retention, Role, StoredFile
 
@@ -229,6 +230,8 @@ class Room:
         keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
+        delay: float | None = None,
+        at: datetime | None = None,
         reply_to: Message | None = None,
     ) -> Ack:
         """Publishes a message, and returns once a majority of the nodes has stored it.
@@ -236,8 +239,12 @@ class Room:
         A cancelled or interrupted publish may still be stored. The room stores each `id` once, so repeating is safe.
         Other content under a known `id` raises `ID_REUSED`, unless `keep_first` says that the first message counts.
         `reply_to` makes the message an answer to another one of this room, in that message's thread.
+
+        With `delay` in seconds, or a time `at`, the cluster holds the message and publishes it then. It has at most
+        64 KiB and no `ttl`, and keeps no order with other messages. With an `id`, a repeat has no effect, even if the
+        message was published or cancelled since.
         """
-        request = self._publish(id, keep_first, headers, ttl, reply_to)
+        request = self._publish(id, keep_first, headers, ttl, delay, at, reply_to)
         connection = self._connection
         if connection.tracing is None:
             return await connection.publish(self._subject, request, to_bytes(body))
@@ -254,28 +261,45 @@ class Room:
         keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
+        delay: float | None = None,
+        at: datetime | None = None,
         reply_to: Message | None = None,
     ) -> asyncio.Future[Ack]:
         """Begins a `publish`, and returns the future of its answer. It waits only while too many are in flight.
 
         The messages of a room are stored in the order of the calls.
         """
-        request = self._enqueued(id, keep_first, headers, ttl, reply_to)
+        request = self._enqueued(id, keep_first, headers, ttl, delay, at, reply_to)
         return await cast(LoopConnection, self._connection).enqueue(self._subject, request, to_bytes(body))
 
     def _enqueued(
-        self, id: str | None, keep_first: bool, headers: Headers | None, ttl: float | None, reply_to: Message | None
+        self,
+        id: str | None,
+        keep_first: bool,
+        headers: Headers | None,
+        ttl: float | None,
+        delay: float | None,
+        at: datetime | None,
+        reply_to: Message | None,
     ) -> bytes:
-        request = self._publish(id, keep_first, headers, ttl, reply_to)
+        request = self._publish(id, keep_first, headers, ttl, delay, at, reply_to)
         if self._connection.tracing is None:
             return request
         with self._connection.span("send", self._subject, id=id):
             return self._connection.traced(request)
 
     def _publish(
-        self, id: str | None, keep_first: bool, headers: Headers | None, ttl: float | None, reply_to: Message | None
+        self,
+        id: str | None,
+        keep_first: bool,
+        headers: Headers | None,
+        ttl: float | None,
+        delay: float | None,
+        at: datetime | None,
+        reply_to: Message | None,
     ) -> bytes:
-        if id is None and headers is None and ttl is None and reply_to is None and not keep_first:
+        is_untimed = ttl is None and delay is None and at is None
+        if id is None and headers is None and is_untimed and reply_to is None and not keep_first:
             return self._plain_publish
         listed = pairs(headers)
         question = None
@@ -283,7 +307,8 @@ class Room:
             listed = pairs(self._answering(reply_to) | dict(listed))
             question = reply_to.position
         fields = {"headers": listed, "ttl_ms": milliseconds("ttl", ttl), "reply_to": question}
-        return encode("publish", to=self._to, id=id, keep_first=keep_first, **fields)
+        due = {"delay_ms": milliseconds_or_zero("delay", delay), "at_ms": None if at is None else epoch_ms("at", at)}
+        return encode("publish", to=self._to, id=id, keep_first=keep_first, **fields, **due)
 
     def _answering(self, message: Message) -> dict[str, str]:
         if not isinstance(message, Message):

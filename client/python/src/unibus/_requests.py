@@ -63,6 +63,8 @@ def pairs(headers: Headers | None) -> list[tuple[str, str]]:
 
 
 def epoch_ms(name: str, time: datetime) -> int:
+    if not isinstance(time, datetime):
+        raise TypeError(f"{name} is of type {type(time).__name__}; expected a datetime")
     if time.utcoffset() is None:
         remedy = "give it `tzinfo=timezone.utc` if it is in UTC, or call `.astimezone()` if it is in local time"
         raise Error("INVALID", f"{name} is {time}; expected a datetime with a time zone", remedy=remedy)

@@ -26,8 +26,6 @@ def _conditions(if_revision: int | None, fence: Fence | None) -> Fields:
 
 def _times(after: float | None, at: datetime | None, every: float | None, cron: str | None, zone: str | None) -> Fields:
     """Returns the times of a schedule. The library checks that there is exactly one kind."""
-    if at is not None and not isinstance(at, datetime):
-        raise TypeError(f"at is of type {type(at).__name__}; expected a datetime")
     return {
         "after_ms": milliseconds_or_zero("after", after),
         "at_ms": None if at is None else epoch_ms("at", at),

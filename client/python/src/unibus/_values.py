@@ -25,6 +25,7 @@ class Ack:
     """The acknowledgement of a publish."""
 
     sequence: int
+    """The message's number in its room; 0 for a delayed message."""
     duplicate: bool
     """True if the room already had this message, which is then not stored again."""
     content: Comparison | None = field(default=None, compare=False)
@@ -33,6 +34,10 @@ class Ack:
     It is "different" only with `keep_first`. "unknown" is logged as a warning, and is also the result for a stored
     message whose id the room may have forgotten early.
     """
+    schedule: str | None = None
+    """The name under which a delayed message waits. `State.unschedule` cancels it."""
+    due: datetime | None = None
+    """The time at which a delayed message is published, or the first one with its id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +179,8 @@ class Reply(Message):
 def ack_of(kind: int, text: bytes) -> Ack:
     """Returns the result of a publish, or raises its error."""
     fields = fields_of(kind, text)
-    return Ack(fields["sequence"], fields["duplicate"], fields.get("content"))
+    due = time_of(fields["due_ms"]) if "due_ms" in fields else None
+    return Ack(fields["sequence"], fields["duplicate"], fields.get("content"), fields.get("schedule"), due)
 
 
 def job_of(item: Item) -> Job:

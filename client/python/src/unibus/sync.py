@@ -14,6 +14,7 @@ import functools
 import inspect
 import threading
 from collections.abc import Awaitable, Callable
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, final
 
 from . import _bus, _consumer, _locks, _state
@@ -249,11 +250,13 @@ class Room(_Wrapper[_bus.Room]):
         keep_first: bool = False,
         headers: Headers | None = None,
         ttl: float | None = None,
+        delay: float | None = None,
+        at: datetime | None = None,
         reply_to: Message | None = None,
     ) -> Pending:
         # Each API has its own kind of future, and a coroutine would add a fifth to the interpreter's work here.
         room = self._inner
-        request = room._enqueued(id, keep_first, headers, ttl, reply_to)
+        request = room._enqueued(id, keep_first, headers, ttl, delay, at, reply_to)
         return cast(ThreadConnection, room._connection).begin_publish(room._subject, request, to_bytes(body))
 
     enqueue.__doc__ = _bus.Room.enqueue.__doc__
