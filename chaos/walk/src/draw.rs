@@ -71,6 +71,7 @@ impl Feature {
             Action::RemoveRoom => Self::Recreation,
             Action::Admit(..) | Action::Dismiss(_) => Self::Members,
             Action::ToggleGrant => Self::Grants,
+            Action::PublishWithId(Content::Delayed) => Self::Delays,
             Action::PublishWithId(_) => Self::Ids,
             Action::PutFile(_) | Action::BrokenUpload { .. } => Self::Files,
             Action::PurgeWithinFile => return vec![Self::Files, Self::Deletion],
@@ -407,6 +408,7 @@ impl Draw {
             Feature::Positions => self.pick(&[Action::Bookmark, Action::Reply]),
             Feature::Files if self.one_in(8) => Action::BrokenUpload { is_silent: self.one_in(6) },
             Feature::Files => Action::PutFile(self.pick(&[0, 1, 257])),
+            Feature::Delays if self.one_in(2) => Action::PublishWithId(Content::Delayed),
             Feature::Delays => Action::Delay(self.pick(&[1, 3])),
             Feature::Pages | Feature::Retention => {
                 let count = self.pick(&[1, 3, 20]);
@@ -427,7 +429,9 @@ impl Draw {
             Feature::Devices => self.pick(&[Action::Rekey, Action::NewDevice]),
             Feature::Invitations => Action::Invite { withdraws: self.one_in(3) },
             Feature::Restarts => Action::Restart,
-            Feature::Rotation | Feature::Succession if self.one_in(3) => Action::Delay(3),
+            Feature::Rotation | Feature::Succession if self.one_in(3) => {
+                self.pick(&[Action::Delay(3), Action::PublishWithId(Content::Delayed)])
+            }
             Feature::Rotation => Action::Rotate { has_leaked: self.one_in(2) },
             Feature::Succession if self.one_in(4) => Action::Orphan { is_private: self.one_in(3) },
             Feature::Succession => Action::HandOver(self.user()),

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use unibus_client::state::When;
-use unibus_client::{Comparison, Error, ErrorCode, MessageId};
+use futures::channel::oneshot;
+use unibus_client::{Comparison, Error, ErrorCode, MessageId, internal};
 
-use super::publish::file_content;
+use super::publish::{file_content, unkeyed_message};
 use crate::coverage::api;
-use crate::model::{Fate, NUMBER_HEADER, Sent, body_of};
+use crate::model::{Fate, Sent};
 use crate::route::{Content, Keeping, Place, Role, User};
 use crate::site::now;
 use crate::verdict::{Checked, ensure};
@@ -17,7 +17,8 @@ use crate::world::{Bus, World};
 
 const BATCH_SIZE: usize = 3;
 const FILE_BYTES: usize = 100;
-const DELAY: Duration = Duration::from_secs(1);
+/// A repeat in one of the next steps finds the message waiting, and a later one finds it published.
+const DELAY: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 struct Answer {
@@ -33,14 +34,7 @@ fn id_of(content: Content) -> MessageId {
     MessageId::new(format!("{content:?}"))
 }
 
-async fn send(
-    bus: &Bus,
-    user: User,
-    place: Place,
-    content: Content,
-    id: MessageId,
-    all: &[Sent],
-) -> Result<Answer, Error> {
+async fn send(bus: &Bus, place: Place, content: Content, id: MessageId, all: &[Sent]) -> Result<Answer, Error> {
     let number = all[0].number;
     let name = number.to_string();
     match content {
@@ -68,14 +62,12 @@ async fn send(
             })
         }
         Content::Delayed => {
-            let write = bus.state(place.name()).await?.schedule(user.name(), When::after(DELAY), body_of(number));
-            let written = write.header(NUMBER_HEADER, name).id(id).await?;
-            Ok(Answer {
-                sequences: Vec::new(),
-                is_skipped: written.duplicate.is_some(),
-                content: written.content,
-                is_compared_later: false,
-            })
+            let (done, answer) = oneshot::channel();
+            let publication = unkeyed_message(number).with_id(id).with_delay(DELAY);
+            let done = move |answer| drop(done.send(answer));
+            internal::queue_message(bus, place.name(), publication, None, |_, message| Ok(message), done);
+            let (ack, content) = answer.await.expect("an outbox answers every message")?;
+            Ok(Answer { sequences: Vec::new(), is_skipped: ack.duplicate, content, is_compared_later: false })
         }
     }
 }
@@ -104,8 +96,7 @@ impl World {
         let earlier: Option<Vec<_>> =
             room.ids.get(&(user, content)).map(|numbers| numbers.iter().map(|it| room.messages[it].clone()).collect());
         let all = earlier.clone().unwrap_or_else(|| self.compose_content(user, place, content));
-        let answer = match self.site.insist(async || send(&bus, user, place, content, id_of(content), &all).await).await
-        {
+        let answer = match self.site.insist(async || send(&bus, place, content, id_of(content), &all).await).await {
             Ok(answer) => answer,
             Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
         };
@@ -144,7 +135,7 @@ impl World {
     async fn send_other_content(&mut self, user: User, place: Place, content: Content, id: MessageId) -> Checked<bool> {
         let bus = self.bus(user);
         let other = self.compose_content(user, place, content);
-        let answer = self.site.insist(async || send(&bus, user, place, content, id.clone(), &other).await).await;
+        let answer = self.site.insist(async || send(&bus, place, content, id.clone(), &other).await).await;
         self.audit(place).await?;
 
         let room = &self.model.rooms[&place];

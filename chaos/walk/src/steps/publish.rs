@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use unibus_client::state::When;
-use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
+use unibus_client::{Error, ErrorCode, Message, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use crate::coverage::api;
@@ -14,6 +13,7 @@ use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
+use crate::witness::Wish;
 use crate::world::World;
 
 /// The time by which a delayed message may be late in a healthy cluster.
@@ -23,6 +23,11 @@ const LONG_TTL: Duration = Duration::from_secs(86_400);
 
 pub fn file_content(number: Number, bytes: usize) -> Vec<u8> {
     vec![number as u8; bytes]
+}
+
+/// Returns a message without an ordering key, for a delay, which keeps no order.
+pub fn unkeyed_message(number: Number) -> Message {
+    Message::new(body_of(number)).header(NUMBER_HEADER, number.to_string())
 }
 
 impl World {
@@ -204,19 +209,17 @@ impl World {
         if !self.has_state(place) || self.model.role(user, place) < Some(Role::Member) {
             return Ok(false);
         }
-        let state = self.state(user, place).await?;
+        self.ask(user, Wish::Write(place.name().into()));
         let mut sent = Sent { is_delayed: true, ..self.compose(user, place) };
         let began = sent.began;
-        let name = sent.number.to_string();
-        let written =
-            state.schedule(&name, When::after(delay), body_of(sent.number)).header(NUMBER_HEADER, &name).await;
+        let written = self.bus(user).outbox(place.name())?.send(unkeyed_message(sent.number).with_delay(delay)).await;
 
         if written.is_ok() {
             sent.fate = Fate::Due(began + delay);
         }
         self.model.room(place).messages.insert(sent.number, sent);
         let Err(error) = written else { return Ok(true) };
-        self.judge(place, true, began, error.into()).await
+        self.judge(place, true, began, error).await
     }
 
     /// Stops expecting the delayed messages of users who are no longer members that may publish.
