@@ -129,7 +129,7 @@ impl Driver {
             }
             Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
-            Call::Publish { room, body, headers, id, ttl_ms, traceparent } => {
+            Call::Publish { room, body, headers, id, ttl_ms, after_ms, at_ms, traceparent } => {
                 let id = id.parse()?;
                 let message = message(headers, body.0);
                 let publisher = self.publisher(&room).await?;
@@ -137,12 +137,15 @@ impl Driver {
                     let message =
                         if id.is_none() || is_encrypted(publisher.room()) { message.traced() } else { message };
                     match (id, ttl_ms) {
-                        (Some(id), None) => {
+                        (Some(id), None) if after_ms.or(at_ms).is_none() => {
                             publisher.send_checked(id, vec![message]).await.map(|sent| (sent.acks[0], sent.content))
                         }
                         (id, ttl_ms) => {
                             let message =
                                 id.into_iter().fold(with_ttl(message, ttl_ms.unwrap_or(0)), Publication::with_id);
+                            let message =
+                                after_ms.map(Duration::from_millis).into_iter().fold(message, Publication::with_delay);
+                            let message = at_ms.into_iter().fold(message, Publication::with_due_time);
                             publisher.send(message).await.map(|ack| (ack, None))
                         }
                     }
@@ -150,7 +153,13 @@ impl Driver {
                 let sent = in_trace(&traceparent.unwrap_or_default(), Box::pin(send)).await;
                 let (ack, content) = sent.inspect_err(|error| self.discard_publisher(&room, error))?;
                 let content = content.map(Comparison::as_str);
-                json!({ "sequence": ack.sequence.0, "duplicate": ack.duplicate, "content": content })
+                json!({
+                    "sequence": ack.sequence.0,
+                    "duplicate": ack.duplicate,
+                    "content": content,
+                    "schedule": ack.delayed.map(|delayed| delayed.name()),
+                    "due_ms": ack.delayed.map(|delayed| delayed.due_ms),
+                })
             }
             Call::Reply { to, body } => {
                 let bus = bus?;

@@ -77,6 +77,8 @@ pub enum Call {
         #[serde(flatten)]
         id: Id,
         ttl_ms: Option<u64>,
+        after_ms: Option<u64>,
+        at_ms: Option<u64>,
         traceparent: Option<String>,
     },
     Reply {

@@ -138,6 +138,8 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("broken-lock", Quick, each locks::broken_lock, "The holder of a broken lock is told"),
     scenario!("dead-holder", Full, each locks::dead_holder, "A lock is renewed while its holder lives, and no longer"),
     scenario!("schedules", Quick, all schedules::schedules, "Everybody reads everybody's scheduled messages"),
+    scenario!("delays", Quick, each schedules::delays, "A delayed message with an id is published once"),
+    scenario!("delay-ids", Quick, all schedules::delay_ids, "Everybody recognises everybody's delayed messages"),
     scenario!("periods", Quick, each schedules::periods, "A schedule repeats until it is removed"),
     scenario!("calendars", Quick, each schedules::calendars, "Cron expressions and zones mean the same everywhere"),
     scenario!("state-upkeep", Quick, each schedules::state_upkeep, "A leaver's schedules and values are taken over"),

@@ -84,6 +84,82 @@ pub async fn schedules(trial: &Trial<'_>) -> Checked {
     Ok(())
 }
 
+fn reminder(room: &str, id: &str, body: &str, after_ms: u64) -> Value {
+    with(ops::publish_once(room, id, body), json!({ "after_ms": after_ms, "headers": { "order": "17" } }))
+}
+
+pub async fn delays(sdk: &Sdk<'_>) -> Checked {
+    let driver = sdk.connect(sdk.service).await?;
+    for kind in [Kind::Plaintext, Kind::Signed, Kind::Encrypted] {
+        let room = sdk.room(&driver, kind, &[]).await?;
+        let mut live = driver.follow(&room, "earliest").await?;
+        let first = driver.call(reminder(&room, "remind-17", "pay", 100)).await?;
+        same("the acknowledgement", json!([first["sequence"], first["duplicate"]]), json!([0, false]))?;
+        let message = live.item("message").await?;
+        let due = first["due_ms"].to_string();
+        let headers = json!({ "order": "17", "unibus-schedule": first["schedule"], "unibus-due": due });
+        same("the headers of a delayed message", &message["headers"], &headers)?;
+
+        // A repeat has no effect, although its first message has been published.
+        let repeated = json!([true, first["schedule"], first["due_ms"]]);
+        let describe = |ack: Value| json!([ack["duplicate"], ack["schedule"], ack["due_ms"]]);
+        same("a repeat", &describe(driver.call(reminder(&room, "remind-17", "pay", 1)).await?), &repeated)?;
+        let other = reminder(&room, "remind-17", "other", 1);
+        driver.refuses(other.clone(), &["ID_REUSED"]).await?;
+        let kept = driver.call(with(other, json!({ "keep_first": true }))).await?;
+        same("a repeat that keeps the first", &describe(kept), &repeated)?;
+
+        let waiting = driver.call(reminder(&room, "remind-18", "never", NEVER_MS)).await?;
+        let cancel = json!({ "op": "unschedule", "room": room, "name": waiting["schedule"] });
+        require(driver.revision(cancel).await? > 0, "unschedule has not found the delayed message")?;
+        driver.call(reminder(&room, "remind-18", "never", 1)).await?;
+
+        // A worker may pass on the headers that it has received.
+        let overdue = json!({ "at_ms": now_ms() - DAY_MS, "headers": headers });
+        driver.call(with(ops::publish(&room, "at once"), overdue)).await?;
+        live.item("message").await?;
+        driver.refuses(with(reminder(&room, "brief", "x", 1), json!({ "ttl_ms": NEVER_MS })), &["INVALID"]).await?;
+        driver.refuses(reminder(&room, "large", &"x".repeat(65_537), 1), &["INVALID"]).await?;
+        same("the remaining schedules", driver.entries("schedules", &room, "").await?.len(), 0)?;
+        same(&format!("the messages of {room}"), texts(&sdk.stored(&room).await?), ["pay", "at once"])?;
+    }
+    Ok(())
+}
+
+pub async fn delay_ids(trial: &Trial<'_>) -> Checked {
+    let write = async |sdk: &Sdk| {
+        let driver = sdk.connect(sdk.service).await?;
+        let mut rooms = Vec::new();
+        for kind in [Kind::Plaintext, Kind::Encrypted] {
+            let room = sdk.room(&driver, kind, &[]).await?;
+            let first = driver.call(reminder(&room, "a", "pay", NEVER_MS)).await?;
+
+            // Under this name, a message waits whose id the room does not know.
+            let elsewhere = sdk.room(&driver, kind, &[]).await?;
+            let name = first["schedule"].as_str().unwrap_or_default();
+            let put = ops::schedule(&elsewhere, name, "pay", json!({ "after_ms": NEVER_MS }));
+            driver.call(with(put, json!({ "headers": { "order": "17" } }))).await?;
+            rooms.extend([room, elsewhere].map(|room| (room, first["schedule"].clone())));
+        }
+        Ok(rooms)
+    };
+    let written = trial.each(write).await;
+
+    let repeat = async |sdk: &Sdk| {
+        for (writer, rooms) in &written {
+            let driver = sdk.connect(writer.service).await?;
+            for (room, name) in rooms {
+                let ack = driver.call(reminder(room, "a", "pay", 1)).await?;
+                same(&format!("a repeat in {room}"), json!([ack["duplicate"], ack["schedule"]]), json!([true, name]))?;
+                driver.refuses(reminder(room, "a", "other", 1), &["ID_REUSED"]).await?;
+            }
+        }
+        Ok(())
+    };
+    trial.each(repeat).await;
+    Ok(())
+}
+
 pub async fn periods(sdk: &Sdk<'_>) -> Checked {
     let driver = sdk.connect(sdk.service).await?;
     let room = sdk.room(&driver, Kind::Encrypted, &[]).await?;
