@@ -188,6 +188,7 @@ fn a_waiting_message_is_not_replaced_under_an_id_that_the_room_does_not_remember
     let said = node.shell("u pub plain second --in 9d --id a");
     assert!(said.code == Some(1) && said.err.contains("still waiting"), "{said:?}");
     assert_eq!(node.ok("pub plain second --in 9d --id a --keep-first"), name);
+    assert_eq!(json(&node, "pub plain first --in 9d --id a")["content"], "same");
     assert!(node.ok("schedule list plain --bodies").contains("first"));
 }
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use unibus_client::Unibus;
 use unibus_client::e2e::Refusal;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::limits::STATE_VALUE_BYTES_MAX;
-use unibus_client::proto::v1::RoomRole;
+use unibus_client::proto::v1::{ListKeyringsRequest, RoomRef, RoomRole, room_ref};
 use unibus_client::state::{Change, RoomState, StateError, StateKind, When};
+use unibus_client::{Message, Unibus};
 
 use super::bus::connect;
 use super::keyrings::add_profile;
@@ -155,6 +155,43 @@ fn a_later_member_reads_the_schedules_but_their_earlier_messages_only_if_the_roo
         assert_eq!(as_bob(format!("kv get {room} key")), "value");
         assert_eq!(as_bob(format!("schedule list {room} --bodies | cut -f 7")), "pending\n");
     }
+}
+
+#[test]
+fn delayed_messages_share_a_keyring_that_opens_no_earlier_message_for_a_later_member() {
+    run(async |node, bus| {
+        node.ok("identity new bob && u user add bob --key bob.pub");
+        add_profile(node, "bob");
+        let room = ROOMS[0];
+        let outbox = bus.outbox(room).unwrap();
+        let count_keyrings = async || {
+            let room = Some(RoomRef { room: Some(room_ref::Room::Subject(room.into())) });
+            bus.client().keyrings(ListKeyringsRequest { room, ..Default::default() }).await.unwrap().len()
+        };
+        let delay = |text: &str, seconds| Message::new(text.to_owned()).with_delay(Duration::from_secs(seconds));
+
+        // Two periods may meet while the messages are sent.
+        let reminders = (0..300).map(|number| outbox.send(delay("reminder", 86_400).with_id(number.to_string())));
+        assert!(join_all(reminders).await.into_iter().all(|ack| !ack.unwrap().duplicate));
+        assert!(count_keyrings().await <= 2);
+
+        outbox.send(delay("earlier", 0)).await.unwrap();
+        outbox.send(delay("soon", 600)).await.unwrap();
+        node.ok(&format!("sub {room} --from 1 --count 1 && u room member add {room} bob"));
+        let as_bob = |command: String| node.shell(&format!("u --profile bob {command}")).out;
+        assert_eq!(as_bob(format!("sub {room} --from earliest --until-end --raw")), "");
+        assert_eq!(as_bob(format!("schedule list {room} --bodies | grep -c reminder")), "300\n");
+
+        node.ok(&format!("room member share {room} bob --all-history --yes"));
+        assert_eq!(as_bob(format!("schedule list {room} --bodies | grep -c soon")), "1\n");
+
+        // The outbox still has the keyring that Bob was given.
+        outbox.send(delay("with bob", 86_400)).await.unwrap();
+        let known = count_keyrings().await;
+        node.ok(&format!("room member remove {room} bob"));
+        outbox.send(delay("without bob", 86_400)).await.unwrap();
+        assert_eq!(count_keyrings().await, known + 1);
+    });
 }
 
 #[test]
