@@ -25,6 +25,8 @@ type Backlog struct {
 	Waiting uint64
 	// Dead jobs are dead letters.
 	Dead uint64
+	// SetAside jobs are from outside the membership, and cannot be decrypted.
+	SetAside uint64
 }
 
 // Backlog counts the jobs in all rooms of the consumer. It creates nothing: the error is [ErrConsumerNotFound] if the
@@ -39,6 +41,7 @@ func (c *Consumer) Backlog(ctx context.Context) (Backlog, error) {
 		total.Running += uint64(state.Unacked - min(state.Waiting, state.Unacked))
 		total.Waiting += uint64(state.Waiting)
 		total.Dead += uint64(state.Dead)
+		total.SetAside += state.SetAside
 	}
 	return total, nil
 }

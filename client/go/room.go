@@ -104,7 +104,8 @@ func checkName(kind, name string) error {
 }
 
 // AddMember adds a user, and gives them the encryption keys of the room's [State], and those of earlier messages if
-// the room shares its history. A user whom this device knows is added with the known key, so that a node cannot
+// the room shares its history or is a work queue. It logs how many earlier messages stay closed.
+// A user whom this device knows is added with the known key, so that a node cannot
 // substitute another one. With a root in the credentials, the error is [ErrForbidden] unless the key is certified for
 // that user, or was compared with unibusctl.
 //
@@ -222,6 +223,11 @@ func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
 	r.bus.rosterChanges.Add(1)
 	if err != nil || r.protection == e2e.Plaintext {
 		return err
+	}
+	if answer.ClosedMessages > 0 {
+		fault.Warn("KEYS_NOT_SHARED", "a new member cannot read the earlier messages of a room",
+			"room", r.Subject(), "user", e.SubjectUser, "messages", answer.ClosedMessages,
+			"remedy", "to open them, run: unibusctl room member share "+r.Subject()+" "+e.SubjectUser+" --all-history")
 	}
 
 	if ended != (signed.Hash{}) {

@@ -250,7 +250,7 @@ func TestANewMemberReadsTheSchedulesButNotTheirEarlierMessages(t *testing.T) {
 	done(s.room.AddMember(s.ctx, s.eve.name, RoleReader))
 	eve := s.stateOf(s.eve.connect(t))
 	same(t, "schedules", listed(eve.Schedules(s.ctx, "")), "[foreign=other pending=later]")
-	same(t, "messages", texts(t, eve.room), "KEY_PENDING")
+	same(t, "messages", texts(t, eve.room), "NOT_SHARED")
 
 	done(s.room.RemoveMember(s.ctx, s.eve.name))
 	resealed := ok(alice.Reseal(s.ctx))

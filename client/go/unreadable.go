@@ -139,7 +139,8 @@ func (l lease) noteSetAside(aside *v1.SequenceRange) {
 	}
 	fault.Warn("JOBS_SET_ASIDE", "messages from outside this user's membership cannot be read, and are set aside",
 		"room", batch.Subject, "first", aside.Start, "last", aside.End-1,
-		"remedy", "if they are jobs, a member of that time can work on them or publish them again")
+		"remedy", "they are delivered once an admin of the room runs: unibusctl room member share "+batch.Subject+
+			" USER --all-history")
 }
 
 // noteMissed logs a count of missed jobs that has changed.

@@ -61,6 +61,11 @@ fn describe_readability(message: &Received, refusal: Option<Refusal>, was_sealed
     }
     let why = match refusal {
         Refusal::KeyPending => missing_key,
+        Refusal::NotShared => &format!(
+            "No key will come by itself, and workers set the message aside. Unless the room is forward-secret, an admin of \
+             it can open all its messages: unibusctl room member share {} USER --all-history",
+            message.subject
+        ),
         Refusal::Withheld => {
             "The message was sent before this device joined the room, or this device or the sender has since lost the \
              key. If you have a key backup, run: unibusctl key backup restore"

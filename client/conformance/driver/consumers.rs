@@ -82,7 +82,7 @@ pub async fn run(bus: Unibus, ConsumerCall { consumer, action }: ConsumerCall) -
         Action::EnsureConsumer => consumer.ensure(&bus).await.map(|()| json!({}))?,
         Action::Backlog => {
             let found = bus.backlog(filter, name).await?;
-            json!({ "undelivered": found.undelivered, "running": found.running, "waiting": found.waiting, "dead": found.dead })
+            json!({ "undelivered": found.undelivered, "running": found.running, "waiting": found.waiting, "dead": found.dead, "set_aside": found.set_aside })
         }
         Action::DeadLetters => dead_letters(&bus, &consumer).await?,
         Action::RetryDead { sequences } => {

@@ -44,7 +44,9 @@ func (d *driver) inConsumer(ctx context.Context, bus *unibus.Bus, q request) (ob
 		return object{}, consumer.Ensure(ctx)
 	case "backlog":
 		b, err := consumer.Backlog(ctx)
-		return object{"undelivered": b.Undelivered, "running": b.Running, "waiting": b.Waiting, "dead": b.Dead}, err
+		return object{
+			"undelivered": b.Undelivered, "running": b.Running, "waiting": b.Waiting, "dead": b.Dead, "set_aside": b.SetAside,
+		}, err
 	case "dead_letters":
 		return deadLetters(ctx, consumer)
 	case "retry_dead":

@@ -107,7 +107,7 @@ def test_a_subscription_can_start_at_a_time(room):
 
 def test_an_unreadable_message_raises_from_its_body_and_iteration_continues(room):
     room.publish(b"before bob")
-    room.add_member("bob")
+    assert room.add_member("bob") == 1
     room.publish(b"with bob")
 
     with unibus.sync.connect("bob") as bob:
@@ -115,7 +115,7 @@ def test_an_unreadable_message_raises_from_its_body_and_iteration_continues(room
 
     with raises("FORBIDDEN") as raised:
         _ = unreadable.body
-    assert raised.value is unreadable.error
+    assert raised.value is unreadable.error and raised.value.refusal == "NOT_SHARED"
     assert raised.value.refusal
     assert raised.value.remedy
     assert (readable.error, readable.body) == (None, b"with bob")

@@ -34,6 +34,7 @@ pub use backup::recovery_key::{BadRecoveryKey, RecoveryKey};
 pub use backup::room_keys::{BackupStatus, Restored};
 pub use keyrings::giving::{ReturnedKeys, SharedKeyrings, SharedState};
 pub(crate) use keyrings::session::KeyringSession;
+pub use keyrings::succession::HeldKeyrings;
 pub use letters::history::GivenHistory;
 pub(crate) use letters::publishing::SendWindow;
 pub use messages::Opened;

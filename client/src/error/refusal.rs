@@ -10,6 +10,9 @@ pub enum Refusal {
     /// This device does not have the key: the message was encrypted before its sender knew this device, or the key is
     /// still on its way.
     KeyPending,
+    /// The message is from outside this user's membership, and the room does not share it. No key is on its way, so
+    /// waiting does not help. Only an admin of the room can decide to give the key.
+    NotShared,
     /// This device asked the sender for the message's key, and the sender refused. Either this device is not entitled
     /// to the key, or it was sent the key before, or the sender has lost the key.
     Withheld,
@@ -43,7 +46,7 @@ pub enum Refusal {
 pub enum Outlook {
     /// This device can read the message once the key arrives, which may still happen.
     Later,
-    /// This device will not get the key, but another device of the user may have it.
+    /// This device will not get the key by waiting, but another device or another member may have it.
     Elsewhere,
     /// No device accepts the message.
     Never,
@@ -54,7 +57,7 @@ impl Refusal {
     pub fn outlook(self) -> Outlook {
         match self {
             Self::KeyPending => Outlook::Later,
-            Self::Withheld => Outlook::Elsewhere,
+            Self::NotShared | Self::Withheld => Outlook::Elsewhere,
             Self::NotEncrypted
             | Self::BadCert
             | Self::GhostSender
@@ -73,6 +76,7 @@ impl Refusal {
         match self {
             Self::NotEncrypted => "NOT_ENCRYPTED",
             Self::KeyPending => "KEY_PENDING",
+            Self::NotShared => "NOT_SHARED",
             Self::Withheld => "WITHHELD",
             Self::BadCert => "BAD_CERT",
             Self::GhostSender => "GHOST_SENDER",
@@ -91,6 +95,7 @@ impl fmt::Display for Refusal {
         f.write_str(match self {
             Self::NotEncrypted => "it is not encrypted, though the room is",
             Self::KeyPending => "its sender has not given this device the key",
+            Self::NotShared => "it was published while this user was not a member, and the room does not share it",
             Self::Withheld => "its sender has refused to give this device the key, or has lost the key",
             Self::BadCert => "its key belongs to another sender or another room",
             Self::GhostSender => "its sender was not allowed to publish in the room",

@@ -120,10 +120,13 @@ const CHECK_PROFILE: &str = "unibusctl profile show lists the addresses and the 
 fn remedy_of_refusal(refusal: Refusal) -> &'static str {
     match refusal {
         Refusal::KeyPending => {
-            "a message from before your membership stays unreadable unless the room shares its history and a member \
-             runs `unibusctl room member share ROOM USER`; a message from a client older than 0.2 or in a \
+            "the key may still come, so read the message again later; a message from a client older than 0.2 or in a \
              forward-secret room needs a lasting key store, so upgrade that sender or set UNIBUS_KEY_STORE to a \
              directory that outlives the program; `unibusctl explain ROOM SEQUENCE` names the cause"
+        }
+        Refusal::NotShared => {
+            "waiting does not help; skip the message, or ask an admin of the room to run `unibusctl room member share \
+             ROOM USER --all-history`, which works unless the room is forward-secret"
         }
         Refusal::Withheld => "read the message on another device of this user, or restore a key backup",
         Refusal::Stale => "the message is lost; if this happens often, compare the clocks of both hosts",

@@ -24,8 +24,12 @@ use crate::{CreatedRoom, Error, ErrorCode, RoomSettings};
 pub struct AddedMember {
     /// The sequence from which the user is a member.
     pub sequence: Sequence,
-    /// The result of giving the new member the keys of earlier messages; `Ok(None)` if the room does not share its
-    /// history. After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
+    /// The number of stored messages that the room does not share with the new member, who gets them as
+    /// [`NotShared`](crate::e2e::Refusal::NotShared). An admin opens them with `unibusctl room member share ROOM USER
+    /// --all-history`. It is 0 if the user was a member already.
+    pub closed_messages: u64,
+    /// The result of giving the new member the keys of earlier messages; `Ok(None)` if the room shares
+    /// none. After an error the user is a member all the same, and [`Unibus::share_history`] tries again.
     pub history: Result<Option<GivenHistory>, Error>,
 }
 
@@ -140,6 +144,7 @@ impl Unibus {
         let found = match self.client.room(&subject).await {
             Err(error) if error.code == ErrorCode::RoomNotFound => {
                 self.keys().check_new_room(&subject, policy)?;
+                self.keys().prepare_for_room(&settings).await?;
                 match self.client.create_room_with(&subject, settings).await {
                     // Another program has created the room meanwhile, or the caller is not a member.
                     Err(taken) if taken.code == ErrorCode::AlreadyExists => {
@@ -218,7 +223,7 @@ impl Unibus {
         let history = Box::pin(self.keys().share_history(&subject, &spare)).await;
         // The spare admin can restore only the keys that it has, so it gets them whether or not the room shares its history.
         let history = Box::pin(self.keys().pass_keyrings(&subject, None, &spare)).await.and(history);
-        Ok(Some(AddedMember { sequence: Sequence(added.sequence), history }))
+        Ok(Some(AddedMember { sequence: Sequence(added.sequence), closed_messages: 0, history }))
     }
 
     /// Removes a room with all its messages. Its readers and publishers end with `ROOM_CLOSED`.
@@ -251,8 +256,8 @@ impl Unibus {
         Ok(self.keys().room_with_members(&parse_subject(room)?).await?.1)
     }
 
-    /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history. A
-    /// user whom this device already knows is added with the known key, so that a node cannot substitute another one.
+    /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history or is a
+    /// work queue. A user whom this device already knows is added with the known key, so that a node cannot substitute another one.
     ///
     /// Not cancel safe: a cancelled call may have added the member without sharing the history.
     ///
@@ -273,7 +278,7 @@ impl Unibus {
             None => self.client.add_member(&subject, &user, role).await?,
         };
         let history = Box::pin(sealer.share_history(&subject, &user)).await;
-        Ok(AddedMember { sequence: Sequence(added.sequence), history })
+        Ok(AddedMember { sequence: Sequence(added.sequence), closed_messages: added.closed_messages, history })
     }
 
     /// Like [`add_member`](Self::add_member), but succeeds if the user is already a member with this role, and then
@@ -301,7 +306,7 @@ impl Unibus {
         };
         let member = self.members(room).await?.into_iter().find(is_wanted).ok_or(exists)?;
         let history = Box::pin(self.share_history(room, user)).await;
-        Ok(AddedMember { sequence: Sequence(member.since_sequence), history })
+        Ok(AddedMember { sequence: Sequence(member.since_sequence), closed_messages: 0, history })
     }
 
     /// Gives a member the keys of earlier messages, as far as this device has them. Returns `None` if the room does

@@ -124,7 +124,7 @@ impl Verifier {
         invitees.dedup_by_key(|invitee| invitee.key);
         hashed.extend(invitees.iter().flat_map(|invitee| invitee.key));
         let state_readers = [&readers[..], &invitees[..]].concat();
-        if roster.policy().share_history {
+        if roster.policy().share_history || roster.shares_waiting_jobs() {
             readers.extend(invitees);
         }
 

@@ -53,6 +53,8 @@ pub struct Backlog {
     pub waiting: u64,
     /// Number of dead letters.
     pub dead: u64,
+    /// Number of jobs that were set aside, because they are from outside the membership and cannot be decrypted.
+    pub set_aside: u64,
 }
 
 pub(super) fn parse_filter(rooms: &str) -> Result<SubjectFilter, Error> {
@@ -122,6 +124,7 @@ impl Unibus {
             backlog.running += u64::from(consumer.unacked.saturating_sub(consumer.waiting));
             backlog.waiting += u64::from(consumer.waiting);
             backlog.dead += u64::from(consumer.dead);
+            backlog.set_aside += consumer.set_aside;
         }
         Ok(backlog)
     }

@@ -96,8 +96,8 @@ impl fmt::Display for Notice {
             Self::SetAside { subject, sequences: Range { start, end } } => write!(
                 f,
                 "the jobs of {subject} after sequence {start} and before {end} are set aside unacknowledged: they were \
-                 encrypted while this user was not a member; if they still have to be done, a user who was a member then \
-                 must consume them, and a work queue keeps them until that happens or they are purged"
+                 encrypted while this user was not a member; they are delivered once an admin of the room runs: \
+                 unibusctl room member share {subject} USER --all-history"
             ),
             Self::Unverified { message: Received { subject, sequence, .. }, refusal } => write!(
                 f,

@@ -21,6 +21,6 @@ test("the worker leaves only the empty order", async () => {
   const consumer = room.consumer("shipping");
   await consumer.run(ship, { untilEmpty: true });
 
-  expect(await consumer.backlog()).toEqual({ undelivered: 0, running: 0, waiting: 0, dead: 1 });
+  expect(await consumer.backlog()).toMatchObject({ undelivered: 0, running: 0, waiting: 0, dead: 1 });
   await box.close();
 });

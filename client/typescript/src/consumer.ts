@@ -57,6 +57,8 @@ export interface Backlog {
   /** Jobs that wait for a retry. */
   readonly waiting: number;
   readonly dead: number;
+  /** Jobs from outside the membership, which the workers cannot decrypt. */
+  readonly setAside: number;
 }
 
 /** A dead letter. */
@@ -189,7 +191,10 @@ export class Consumer {
       request: { op: "backlog", ...this.#id },
       happened: "none",
       signal: known(options, "signal").signal,
-      result: (backlog: Backlog) => backlog,
+      result: ({ set_aside: setAside, ...others }: Omit<Backlog, "setAside"> & { set_aside: number }) => ({
+        ...others,
+        setAside,
+      }),
     }).result;
   }
 

@@ -25,7 +25,7 @@ check("a batch settles each job once, and the error of its handler decides on th
   });
 
   await assert.rejects(processing, DeadLetter);
-  assert.deepEqual(await consumer.backlog(), { undelivered: 0, running: 0, waiting: 1, dead: 1 });
+  assert.deepEqual(await consumer.backlog(), { undelivered: 0, running: 0, waiting: 1, dead: 1, setAside: 0 });
   const { value: dead } = await consumer.deadLetters().next();
   assert.deepEqual([dead?.reason, dead?.message?.text], ["no use", "hopeless"]);
   assert.deepEqual((await consumer.fetch(1, { wait: 0 })).jobs, []);
@@ -144,7 +144,8 @@ check("close waits for a batch that is being processed", async () => {
   finish.open();
   await Promise.all(ends);
 
-  assert.deepEqual(await bus.consumer(subject, "w").backlog(), { undelivered: 0, running: 0, waiting: 0, dead: 0 });
+  const empty = { undelivered: 0, running: 0, waiting: 0, dead: 0, setAside: 0 };
+  assert.deepEqual(await bus.consumer(subject, "w").backlog(), empty);
 });
 
 check("handlers run in order, in the context of run", async () => {

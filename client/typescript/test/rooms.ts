@@ -138,13 +138,13 @@ check("an unreadable message throws from its body, and the iteration continues",
   const room = await newRoom();
   await using late = await newService("late");
   await room.publish("before");
-  await room.addMember("late", { role: "reader" });
+  assert.equal(await room.addMember("late", { role: "reader" }), 1);
   await room.publish("after");
 
   const [before, after] = await stored(await late.room(room.subject));
 
   assert.equal(before?.error?.code, "FORBIDDEN");
-  assert.ok(before.error.refusal && before.error.remedy);
+  assert.ok(before.error.refusal === "NOT_SHARED" && before.error.remedy);
   assert.throws(() => before.body, before.error);
   assert.equal(after?.text, "after");
 });

@@ -19,7 +19,7 @@ use crate::operations::people::ending::Aftermath;
 use crate::operations::people::user::pin_key;
 use crate::operations::rooms::member;
 use crate::operations::state::state_of;
-use crate::session::{During, bus};
+use crate::session::{During, bus, sealer};
 
 /// Applies one planned change to the cluster.
 pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
@@ -67,9 +67,11 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
             client.remove_filter_consumer(&parse_validated(filter)?, &parse_validated(name)?).await
         }
         Change::CreateRoom { subject, room } => {
+            sealer(client.clone())?.prepare_for_room(&room.settings()).await.during(&step)?;
             client.create_room_with(&parse_validated(subject)?, room.settings()).await.map(drop)
         }
         Change::UpdateRoom { subject, room, .. } => {
+            sealer(client.clone())?.prepare_for_room(&room.settings()).await.during(&step)?;
             let change = |known: RoomSettings| room.settings_over(known.policy);
             client.update_room_with(&parse_validated::<Subject>(subject)?, change).await.map(drop)
         }
@@ -83,7 +85,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
                 let added = Box::pin(bus.ensure_member(subject.as_str(), user.as_str(), (*role).into())).await;
                 return added.and_then(|added| added.history).map(drop).during(step);
             }
-            let added = member::add_with_history(client, &subject, &user, (*role).into()).await?;
+            let added = member::add_with_history(cx, &subject, &user, (*role).into()).await?;
             return added.history.map(drop).during(member::sharing_step(&subject, &user));
         }
         Change::SetMember { subject, user, role } => {

@@ -130,7 +130,9 @@ async fn run_creation_steps<'a>(
         refuse_other_roles(client, input, &missing).await?;
     }
     for subject in missing {
-        let created = Box::pin(settings::create(cx, NewRoom::encrypted(subject.clone()))).await?;
+        // The services of one application are deployed in any order, and each needs what the others have published.
+        let room = NewRoom { share_history: true, ..NewRoom::encrypted(subject.clone()) };
+        let created = Box::pin(settings::create(cx, room)).await?;
         cx.notify(format!("created the encrypted room {}", created.room.subject));
     }
     if earlier.as_ref().is_none_or(|bundle| bundle.trust.is_none()) {
@@ -158,7 +160,7 @@ async fn run_creation_steps<'a>(
     }
 
     user::pin_key(cx, &bundle.identity.public_card()).await?;
-    let joined = register_and_join_rooms(client, input, &mut bundle, file).await;
+    let joined = register_and_join_rooms(cx, input, &mut bundle, file).await;
     joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     if input.keeper.is_some() {
         let issued = match deployed {
@@ -360,11 +362,12 @@ fn generate_identity(input: &NewService) -> Identity {
 /// Registers the service's device, adds the service to its rooms, and records those rooms as trusted in the credentials
 /// `bundle`. Returns the service's role in each room.
 async fn register_and_join_rooms(
-    client: &Client,
+    cx: &Context,
     input: &NewService,
     bundle: &mut CredentialBundle,
     file: Option<&Path>,
 ) -> Result<()> {
+    let client = &cx.client;
     // The first sign-in publishes the device list.
     let service = bundle::client_of(client, &bundle.identity);
     service.who_am_i().await.during("sign in as the service")?;
@@ -380,7 +383,8 @@ async fn register_and_join_rooms(
             // The key is the one that was made here, whatever a node says.
             let fingerprint = sha256(bundle.identity.user_key.as_bytes());
             let added = client.add_known_member(subject, &input.name, *role, fingerprint).await;
-            added.during(format!("add {} to room {subject}", input.name))?;
+            let added = added.during(format!("add {} to room {subject}", input.name))?;
+            member::note_closed_messages(cx, added.closed_messages, subject, &input.name).await;
         }
         let shared = bus(client.clone())?.share_history(subject.as_str(), input.name.as_str()).await;
         shared.during(member::sharing_step(subject, &input.name))?;

@@ -28,6 +28,8 @@ pub struct ChangedMember {
     /// The new role; unspecified after a removal.
     pub role: RoomRole,
     pub sequence: u64,
+    /// The number of stored messages that a new member cannot read.
+    pub closed_messages: u64,
     /// The result of sharing the keys of earlier messages with a new member. The user is a member even if this is an
     /// error.
     pub history: Result<Option<GivenHistory>>,
@@ -36,7 +38,7 @@ pub struct ChangedMember {
 impl ChangedMember {
     /// Summarises the change for the user. The caller must report an error in `history` separately.
     pub fn summary(&self) -> Summary {
-        let Self { member: Member { subject, user }, role, sequence, history } = self;
+        let Self { member: Member { subject, user }, role, sequence, history, .. } = self;
         let summary = Summary::line(format!("{user}\t{}", role_name(*role))).hint(format!(
             "the change is in effect from sequence {sequence} of room {subject}, and is fsynced on a majority of the \
              nodes\nnext: unibusctl room member list {subject}"
@@ -51,23 +53,33 @@ impl ChangedMember {
 /// Adds a member to a room. Warns if the user has schedules there that are still suspended.
 pub async fn add(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
-    let done = add_with_history(&cx.client, subject, user, role).await?;
+    let done = add_with_history(cx, subject, user, role).await?;
     let history = done.history.during(sharing_step(subject, user));
     if history.is_ok() {
         Box::pin(warn_of_suspended_schedules(cx, subject, user)).await;
     }
-    Ok(ChangedMember { member, role, sequence: done.sequence.0, history })
+    Ok(ChangedMember { member, role, sequence: done.sequence.0, closed_messages: done.closed_messages, history })
 }
 
-/// Adds a member, who also gets the keys of earlier messages if the room shares its history.
-pub async fn add_with_history(
-    client: &Client,
-    subject: &Subject,
-    user: &Handle,
-    role: RoomRole,
-) -> Result<AddedMember> {
-    let added = bus(client.clone())?.add_member(subject.as_str(), user.as_str(), role).await;
-    added.during(format!("add {user} to room {subject}")).map_err(|failure| with_unknown_user_remedy(failure, user))
+/// Adds a member, who also gets the keys of the earlier messages that the room shares. Says how many it does not share.
+pub async fn add_with_history(cx: &Context, subject: &Subject, user: &Handle, role: RoomRole) -> Result<AddedMember> {
+    let added = bus(cx.client.clone())?.add_member(subject.as_str(), user.as_str(), role).await;
+    let added = added.during(format!("add {user} to room {subject}"));
+    let added = added.map_err(|failure| with_unknown_user_remedy(failure, user))?;
+    note_closed_messages(cx, added.closed_messages, subject, user).await;
+    Ok(added)
+}
+
+/// Says that a new member cannot read `closed` earlier messages, and how to open them. Says nothing if there are none.
+pub async fn note_closed_messages(cx: &Context, closed: u64, subject: &Subject, user: &Handle) {
+    if closed == 0 {
+        return;
+    }
+    let remedy = match cx.client.room(subject).await.is_ok_and(|room| !room.keyrings) {
+        true => "the room is forward-secret, so they cannot be opened".into(),
+        false => format!("to open them, run: unibusctl room member share {subject} {user} --all-history"),
+    };
+    cx.notify(format!("note: {user} cannot read {} of {subject}; {remedy}", count(closed, "earlier message")));
 }
 
 /// Changes the role of a member.
@@ -76,7 +88,7 @@ pub async fn set_role(cx: &Context, member: Member, role: RoomRole) -> Result<Ch
     let step = format!("make {user} {} of room {subject}", role_name(role));
     let done = cx.client.set_member_role(subject, user, role).await.during(step)?;
     Box::pin(warn_of_suspended_schedules(cx, subject, user)).await;
-    Ok(ChangedMember { member, role, sequence: done.sequence, history: Ok(None) })
+    Ok(ChangedMember { member, role, sequence: done.sequence, closed_messages: 0, history: Ok(None) })
 }
 
 /// Removes a member, and warns of the jobs, values and schedules that this affects.
@@ -100,7 +112,13 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
         Box::pin(warn_of_known_values(cx, subject, user)).await;
         Box::pin(warn_of_stopped_schedules(cx, subject, user)).await;
     }
-    Ok(ChangedMember { member, role: RoomRole::Unspecified, sequence: done.sequence, history: Ok(None) })
+    Ok(ChangedMember {
+        member,
+        role: RoomRole::Unspecified,
+        sequence: done.sequence,
+        closed_messages: 0,
+        history: Ok(None),
+    })
 }
 
 /// The result of sharing the keys of earlier messages with a member.
@@ -130,7 +148,8 @@ pub async fn share(cx: &Context, member: Member, earlier_key: bool) -> Result<Sh
         ))
     })?;
     let room = client.room(subject).await.during(sharing_step(subject, user))?;
-    Ok(SharedHistory { given, member, shares_history: room.policy.is_some_and(|policy| policy.share_history) })
+    let shares_history = room.policy.is_some_and(|policy| policy.share_history) || (room.until_acked && room.keyrings);
+    Ok(SharedHistory { given, member, shares_history })
 }
 
 impl SharedHistory {
@@ -220,7 +239,9 @@ async fn list_state_entries(client: &Client, subject: &Subject, kind: StateKind)
 /// The names of a user's consumers that have jobs left in a work queue; `None` in other rooms, or if that is unknown.
 async fn unfinished_consumers(client: &Client, subject: &Subject, user: &Handle) -> Option<Vec<String>> {
     let consumers = client.list_consumers(Some(subject.into()), true).await.ok()?.consumers;
-    let has_jobs = |consumer: &Consumer| consumer.undelivered > 0 || consumer.unacked > 0 || consumer.dead > 0;
+    let has_jobs = |consumer: &Consumer| {
+        consumer.undelivered > 0 || consumer.unacked > 0 || consumer.dead > 0 || consumer.set_aside > 0
+    };
     let of_user = consumers.into_iter().filter(|consumer| consumer.user == user.as_str());
     Some(of_user.filter(has_jobs).map(|consumer| consumer.name).collect())
 }
@@ -246,7 +267,7 @@ fn describe_shared_history(given: &GivenHistory, subject: &Subject, user: &Handl
             let devices = count(devices as u64, "device");
             format!(
                 "shared {keys} with {devices}{more}, so that the member can decrypt messages that were published \
-                 before the member joined the room, while it shared its history"
+                 before the member joined the room"
             )
         }
     }

@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
 use crate::operations::people::root;
 use crate::operations::{Context, Summary};
-use crate::session::During;
+use crate::session::{During, sealer};
 
 /// Changes of a room's retention. `None` keeps a setting, and 0 removes a limit.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -92,6 +92,7 @@ pub async fn create(cx: &Context, input: NewRoom) -> Result<CreatedRoom> {
     let client = &cx.client;
     let subject = &input.subject;
     let settings = input.settings()?;
+    sealer(client.clone())?.prepare_for_room(&settings).await.during(format!("create room {subject}"))?;
     let made = client.create_room_with(subject, settings).await;
     let exists = made.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists);
     if exists && settings.takes_spare_admin(subject) && client.complete_room(subject).await.unwrap_or(false) {
@@ -127,13 +128,13 @@ impl CreatedRoom {
         }
         let next = match (policy.encrypt, policy.persist) {
             (true, _) => {
-                let history = match policy.share_history {
+                let history = match policy.share_history || (self.room.until_acked && self.room.keyrings) {
                     true => "both new and earlier messages",
                     false => "the messages published from then on",
                 };
                 let condition = match self.room.keyrings {
                     true => "",
-                    false => ". Each reader, you too, must first run `unibusctl whoami` once on each device",
+                    false => ". Each new reader must first run `unibusctl whoami` once on each device",
                 };
                 format!("unibusctl room member add {subject} USER; that user can then read {history}{condition}")
             }
@@ -222,6 +223,7 @@ pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Resul
     {
         cx.confirm_loss(&consequence, subject.as_str())?;
     }
+    sealer(client.clone())?.prepare_for_room(&wanted).await.during(&step)?;
     let done = client.update_room_with(subject, change).await.during(step)?;
     Ok(UpdatedRoom { room: done.room.unwrap_or_default(), requested: input, sequence: done.sequence })
 }

@@ -44,8 +44,8 @@ pub struct ServiceNewArgs {
     /// Add the service to this room. ROLE is reader, member (the default) or admin. Repeat the option for more rooms
     #[arg(long = "room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub rooms: Vec<Membership>,
-    /// Like --room, but first create the room, encrypted and with the default settings, unless it exists. An
-    /// existing plaintext room is refused
+    /// Like --room, but first create the room unless it exists. It is encrypted, and later members can read its
+    /// earlier messages. An existing plaintext room is refused
     #[arg(long = "new-room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub new_rooms: Vec<Membership>,
     /// Output file for the bundle (mode 0600), or `-` for standard output; by default NAME.credentials. An existing

@@ -157,7 +157,8 @@ fn parse_filter(text: &str) -> Result<SubjectFilter, Error> {
 }
 
 async fn add_member(bus: &Unibus, room: &str, user: &str, role: RoomRole) -> Result<Value, Error> {
-    let Err(mut error) = bus.ensure_member(room, user, role).await?.history else { return Ok(json!({})) };
+    let added = bus.ensure_member(room, user, role).await?;
+    let Err(mut error) = added.history else { return Ok(json!({ "closed_messages": added.closed_messages })) };
     error.message = format!(
         "{user} is a member of {room} now, but was not given its history: {}; to try again, repeat the call",
         error.message

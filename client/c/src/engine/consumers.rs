@@ -68,12 +68,12 @@ impl Consumer {
         Ok((bus.with_consumers_of(owner), name))
     }
 
-    /// Returns the consumer's numbers of undelivered, running, waiting and dead jobs as JSON.
+    /// Returns the consumer's numbers of unfinished jobs by state, as JSON.
     pub async fn backlog(&self, bus: &Unibus) -> Result<Value, Error> {
         let (bus, name) = self.resolve_owner(bus)?;
         let found = bus.backlog(&self.filter, name).await?;
         Ok(
-            json!({ "undelivered": found.undelivered, "running": found.running, "waiting": found.waiting, "dead": found.dead }),
+            json!({ "undelivered": found.undelivered, "running": found.running, "waiting": found.waiting, "dead": found.dead, "set_aside": found.set_aside }),
         )
     }
 

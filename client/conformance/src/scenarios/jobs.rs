@@ -61,7 +61,21 @@ pub async fn late_worker(sdk: &Sdk<'_>) -> Checked {
     same("the jobs", texts(&jobs), ["after"])?;
     warned_once(sdk, &[&room])?;
     warned_once(sdk, &["set aside"])?;
-    consumer_has(sdk, &room, json!({ "set_aside": EARLIER_MESSAGES, "waiting": 0, "dead": 0 })).await
+    consumer_has(sdk, &room, json!({ "set_aside": EARLIER_MESSAGES, "waiting": 0, "dead": 0 })).await?;
+    let backlog = joiner.call(json!({ "op": "backlog", "room": room, "consumer": "workers" })).await?;
+    same("the backlog's jobs that are set aside", &backlog["set_aside"], EARLIER_MESSAGES)
+}
+
+pub async fn late_queue_worker(sdk: &Sdk<'_>) -> Checked {
+    let owner = sdk.connect(sdk.person).await?;
+    let room = sdk.subject("queue");
+    sdk.cluster.ctl(sdk.person, &format!("room create {room} --retain work")).await?;
+    owner.publish(&room, "before").await?;
+    owner.call(ops::add_member(&room, &sdk.service.name, "member")).await?;
+
+    let jobs = jobs_of(&sdk.connect(sdk.service).await?, until_empty(&room, json!({}))).await?;
+
+    same("the jobs", texts(&jobs), ["before"])
 }
 
 pub async fn missing_key(sdk: &Sdk<'_>) -> Checked {

@@ -39,9 +39,9 @@ type audience struct {
 	endChanges uint64
 }
 
-// readers returns the keys for a keyring. Invitees read the room's state, and its messages if it shares its history.
+// readers returns the keys for a keyring. Invitees read the room's state, and its messages if it shares them.
 func (a *audience) readers(isForState bool) []recipient {
-	if isForState || a.roster.policy.ShareHistory {
+	if isForState || a.roster.policy.ShareHistory || a.roster.sharesWaitingJobs() {
 		return slices.Concat(a.recipients, a.invitees)
 	}
 	return slices.Clone(a.recipients)

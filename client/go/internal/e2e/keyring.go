@@ -162,9 +162,9 @@ func (r *keyring) openTicket(cluster signed.Cluster, sessionID, ticket []byte) *
 }
 
 // ShareHistory gives a member the keyrings that this device can open and the member may read. It does nothing unless
-// the room shares its history.
+// the room shares its history or is a work queue.
 func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
-	if r := k.state(room).roster.Load(); r == nil || !r.policy.ShareHistory {
+	if r := k.state(room).roster.Load(); r == nil || !r.policy.ShareHistory && !r.sharesWaitingJobs() {
 		return nil
 	}
 	found, err := k.readAudience(ctx, room)
@@ -179,9 +179,22 @@ func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
 		wasMember := then.role != noRole && then.fingerprint == r.current(user).fingerprint
 		// A node must not make this device pass on the keyring of another room.
 		return string(ring.terms.RoomId) == room && isKnown &&
-			(wasMember || r.policy.ShareHistory && r.events[height].shares)
+			(wasMember || r.sharesWaitingJobs() || r.policy.ShareHistory && r.events[height].shares)
+	}
+	if err := k.giveKeyrings(ctx, room, recipients, mayRead); err != nil || !r.sharesWaitingJobs() {
+		return err
 	}
 
+	// The member's consumers then deliver the jobs that they have set aside.
+	request := &v1.AddWrapsRequest{Room: names.ByID(room), AllHistoryFor: user}
+	_, err = v1.NewKeyringServiceClient(k.conn).AddWraps(ctx, request)
+	return err
+}
+
+// giveKeyrings wraps for the recipients each keyring of a room that this device can open and that they may read.
+func (k *Keys) giveKeyrings(
+	ctx context.Context, room string, recipients []recipient, mayRead func(*keyring) bool,
+) error {
 	service := v1.NewKeyringServiceClient(k.conn)
 	for request := (&v1.ListKeyringsRequest{Room: names.ByID(room)}); ; {
 		page, err := service.ListKeyrings(ctx, request)

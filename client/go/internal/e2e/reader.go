@@ -261,6 +261,11 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 		refusal, err = r.unseal(ctx, room, e, &opened)
 	}
 
+	if refusal == KeyPending && !e.IsEphemeral && room.protection != Signed {
+		if known := room.state.roster.Load(); known != nil && known.hidesFrom(r.keys.identity.Device.User, e.Sequence) {
+			opened.Unreadable = r.refuse(e, NotShared)
+		}
+	}
 	if refusal != "" && opened.Unreadable == nil {
 		opened.Unreadable = r.refuse(e, refusal)
 	}
@@ -533,7 +538,7 @@ func (r *Reader) loadSession(
 func (r *Reader) awaitsHistory(ctx context.Context, room *readRoom, e Entry, sealed *v1.SealedBody) (bool, error) {
 	own := r.keys.identity.Device.User
 	known := room.state.roster.Load()
-	if known == nil || !known.policy.ShareHistory || !known.stateAt(e.place()).shares {
+	if known == nil || !known.sharesHistoryAt(e.place()) {
 		return false, nil
 	}
 	// A user who returns to a room gets its earlier messages before the event that has added them again.

@@ -13,6 +13,7 @@ type Refusal string
 const (
 	NotEncrypted Refusal = "NOT_ENCRYPTED"
 	KeyPending   Refusal = "KEY_PENDING"
+	NotShared    Refusal = "NOT_SHARED"
 	BadCert      Refusal = "BAD_CERT"
 	GhostSender  Refusal = "GHOST_SENDER"
 	Forked       Refusal = "FORKED"
@@ -26,6 +27,7 @@ const (
 var explanations = map[Refusal]string{
 	NotEncrypted: "it is not encrypted, though the room is",
 	KeyPending:   "this device has not been given its key",
+	NotShared:    "it was published while this user was not a member, and the room does not share it",
 	BadCert:      "its key belongs to another sender or another room",
 	GhostSender:  "its sender was not allowed to publish in the room",
 	Forked:       "its sender was shown a different history of the room",
@@ -43,7 +45,7 @@ func (r Refusal) Reason() string { return string(r) + ": " + explanations[r] }
 func (r Refusal) because(what, why string) *fault.Error {
 	err := fault.New(fault.Corrupt, "%s cannot be read: %s", what, why)
 	err.Refusal = string(r)
-	if r == KeyPending {
+	if r == KeyPending || r == NotShared {
 		err.Code = fault.Forbidden
 		err.Retry = fault.AfterRepair
 	}
@@ -57,8 +59,13 @@ func describe(e Entry) string {
 func (r *Reader) refuse(e Entry, refusal Refusal) *fault.Error {
 	err := refusal.because(describe(e), explanations[refusal])
 	if refusal == KeyPending {
-		const remedy = "a message from before your membership stays unreadable unless the room shares its history; " +
-			"otherwise a member who can read it can run: unibusctl room member share %s %s"
+		const remedy = "the key may still come, so read the message again later; if it does not, a member who can read " +
+			"it can run: unibusctl room member share %s %s"
+		err.Remedy = fmt.Sprintf(remedy, e.Subject, r.keys.identity.Device.User)
+	}
+	if refusal == NotShared {
+		const remedy = "waiting does not help; skip the message, or ask an admin of the room to run: " +
+			"unibusctl room member share %s %s --all-history"
 		err.Remedy = fmt.Sprintf(remedy, e.Subject, r.keys.identity.Device.User)
 	}
 	if refusal == Stale {

@@ -63,6 +63,7 @@ type roster struct {
 	creator   hash
 	policy    *v1.RoomPolicy
 	keyrings  bool
+	isQueue   bool
 	isClosed  bool
 	// latestMs is the latest time that an event has stated. No later event can have been signed before it.
 	latestMs uint64
@@ -126,6 +127,20 @@ func (r *roster) nextBump() uint64 {
 
 // usesKeyrings needs the word of both sides: a node can deny keyrings, but cannot impose them.
 func (r *roster) usesKeyrings() bool { return r.policy.Encrypt && r.keyrings && r.nodeKeepsKeyrings }
+
+// sharesWaitingJobs reports whether the room is a work queue that gives all its keyrings to new members.
+func (r *roster) sharesWaitingJobs() bool { return r.isQueue && r.policy.Encrypt && r.keyrings }
+
+// sharesHistoryAt reports whether new members are given the key of the message at a sequence.
+func (r *roster) sharesHistoryAt(sequence uint64) bool {
+	return r.sharesWaitingJobs() || r.policy.ShareHistory && r.stateAt(sequence).shares
+}
+
+// hidesFrom reports whether the message at a sequence is from outside a current member's time, and is not shared.
+func (r *roster) hidesFrom(user string, sequence uint64) bool {
+	wasMember := r.standingAfter(user, r.heightAt(sequence)).role != noRole
+	return r.current(user).role != noRole && !wasMember && !r.sharesHistoryAt(sequence)
+}
 
 func (r *roster) contains(event hash) bool {
 	_, ok := r.heights[event]
@@ -417,6 +432,9 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 		next.shares = e.Policy.ShareHistory
 		if e.Keyrings != nil {
 			r.keyrings = *e.Keyrings
+		}
+		if e.UntilAcked != nil {
+			r.isQueue = *e.UntilAcked
 		}
 		if e.Guests != nil {
 			next.guests = *e.Guests

@@ -31,6 +31,8 @@ class Backlog:
     waiting: int
     """The jobs that wait for a retry."""
     dead: int
+    set_aside: int = 0
+    """The jobs from outside the membership, which the workers cannot decrypt."""
 
 
 @dataclass(frozen=True, slots=True)

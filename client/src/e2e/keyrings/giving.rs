@@ -129,24 +129,37 @@ impl Keyrings {
         readers: &[ReaderKey],
         is_chosen: impl Fn(&Keyring) -> bool,
     ) -> Result<usize, Error> {
-        let wrapper = KeyringWrapper::new(self.client.identity());
         let mut given = 0;
         while let Some(mut keyrings) = self.fetch_next_keyrings(cursor).await? {
             keyrings.retain(&is_chosen);
             given += keyrings.len();
-            for part in keyrings.chunks((WRAPS_PER_REQUEST_MAX / readers.len().max(1)).max(1)) {
-                let pairs = part.iter().flat_map(|keyring| readers.iter().map(move |reader| (keyring, reader)));
-                let wraps = pairs.filter_map(|(keyring, reader)| wrapper.wrap(keyring, reader)).collect();
-                self.client
-                    .add_wraps(AddWrapsRequest {
-                        room: Some(RoomKey::from(cursor.room).wire()),
-                        wraps,
-                        ..Default::default()
-                    })
-                    .await?;
-            }
+            self.give_keyrings(cursor.room, &keyrings, readers).await?;
         }
         Ok(given)
+    }
+
+    /// Stores a copy of each keyring's secret that is encrypted for each of `readers`.
+    pub(super) async fn give_keyrings(
+        &self,
+        room: RoomId,
+        keyrings: &[Keyring],
+        readers: &[ReaderKey],
+    ) -> Result<(), Error> {
+        let wrapper = KeyringWrapper::new(self.client.identity());
+        for part in keyrings.chunks((WRAPS_PER_REQUEST_MAX / readers.len().max(1)).max(1)) {
+            let pairs = part.iter().flat_map(|keyring| readers.iter().map(move |reader| (keyring, reader)));
+            let wraps = pairs.filter_map(|(keyring, reader)| wrapper.wrap(keyring, reader)).collect();
+            let room = Some(RoomKey::from(room).wire());
+            self.client.add_wraps(AddWrapsRequest { room, wraps, ..Default::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns this device as a reader of keyrings.
+    pub(super) fn own_reader_key(&self) -> ReaderKey {
+        let identity = self.client.identity();
+        let user = identity.handle.clone();
+        ReaderKey { user, device: identity.device_id(), key: identity.curve25519_key(), expires_ms: 0 }
     }
 
     /// Gives another device of this user every keyring that this device can open, in all rooms, so that the other
@@ -240,11 +253,8 @@ impl Keyrings {
     /// Opens the keyrings that were encrypted for this user's invitation key, and stores copies that are encrypted for
     /// this device.
     pub(crate) async fn take_invitation_keyrings(&self, room: RoomId, invitation: &SigningKey) -> Result<(), Error> {
-        let identity = self.client.identity();
-        let user = identity.handle.clone();
-        let own = ReaderKey { user, device: identity.device_id(), key: identity.curve25519_key(), expires_ms: 0 };
         let mut cursor = KeyringCursor { invitation: Some(invitation.clone()), ..KeyringCursor::new(room) };
-        self.give_chosen_keyrings(&mut cursor, &[own], |_| true).await.map(drop)
+        self.give_chosen_keyrings(&mut cursor, &[self.own_reader_key()], |_| true).await.map(drop)
     }
 
     /// Gives a reinstated user the encryption keys for stored values, for schedules, and for the messages from their
@@ -316,7 +326,7 @@ impl Keyrings {
     }
 
     /// Gives a member the keyrings that they may read: those from their time as a member, and those that the room
-    /// shares as history. `earlier_key` includes memberships under a user key that was replaced. Returns the number of
+    /// shares as history or as waiting jobs. `earlier_key` includes memberships under a user key that was replaced. Returns the number of
     /// keyrings, and the number of the member's readers.
     pub(crate) async fn give_keyrings_to_member(
         &self,
@@ -334,9 +344,19 @@ impl Keyrings {
         }
         let may_read = |keyring: &Keyring| {
             let head = roster_event_of(keyring);
-            is_and_was_member(roster, user, &head, earlier_key)
-                || (roster.policy().share_history && roster.shares_history_after(&head))
+            is_and_was_member(roster, user, &head, earlier_key) || roster.shares_keyring_after(&head)
         };
-        Ok((self.give_chosen_keyrings(cursor, &readers, may_read).await?, readers.len()))
+        let given = self.give_chosen_keyrings(cursor, &readers, may_read).await?;
+        if roster.shares_waiting_jobs() {
+            self.report_all_history(room, user).await?;
+        }
+        Ok((given, readers.len()))
+    }
+
+    /// Tells the nodes that `user` was given all keyrings of a room, so that the user's consumers deliver the jobs that
+    /// they have set aside.
+    pub(super) async fn report_all_history(&self, room: RoomId, user: &Handle) -> Result<(), Error> {
+        let room = Some(RoomKey::from(room).wire());
+        self.client.add_wraps(AddWrapsRequest { room, wraps: Vec::new(), all_history_for: user.to_string() }).await
     }
 }

@@ -1,8 +1,8 @@
 //! Passes a member's keyrings on to a successor.
 
-use unibus_proto::id::Handle;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Consumer, RoomMember, RoomRole};
+use unibus_proto::v1::{Consumer, Room, RoomMember, RoomRole};
 use unibus_trust::Roster;
 
 use super::Keyrings;
@@ -15,10 +15,54 @@ use crate::{Error, ErrorCode};
 /// Returns whether a user who takes over from the user `from` gets the keys that were made right after the membership
 /// event with the hash `event`. That is so if `from` was a member then, or if the room shares that part of its history.
 fn successor_gets_keyring(roster: &Roster, from: &Handle, event: &[u8; 32]) -> bool {
-    roster.was_member_after(from, event) || (roster.policy().share_history && roster.shares_history_after(event))
+    roster.was_member_after(from, event) || roster.shares_keyring_after(event)
+}
+
+/// All keyrings that one device could open, in memory. They outlast the replacement of its user's key, after which the
+/// nodes no longer serve that device.
+#[derive(Default)]
+#[doc(hidden)]
+pub struct HeldKeyrings {
+    rooms: Vec<(String, RoomId, Vec<Keyring>)>,
 }
 
 impl Keyrings {
+    /// Opens all keyrings of this device in all its rooms. Leaves out the rooms that the device refuses or has lost.
+    pub(crate) async fn hold_keyrings(&self) -> Result<HeldKeyrings, Error> {
+        let mut held = HeldKeyrings::default();
+        for room in self.client.list_rooms(None).await? {
+            match Box::pin(self.open_room_keyrings(&room)).await {
+                Ok(opened) => held.rooms.extend(opened.map(|(id, keyrings)| (room.subject, id, keyrings))),
+                Err(error) if error.is_transient() => return Err(error),
+                Err(_) => {}
+            }
+        }
+        Ok(held)
+    }
+
+    async fn open_room_keyrings(&self, room: &Room) -> Result<Option<(RoomId, Vec<Keyring>)>, Error> {
+        let Some((id, _)) = self.verify_room_with_keyrings(room).await? else { return Ok(None) };
+        let mut cursor = KeyringCursor::new(id);
+        let mut keyrings = Vec::new();
+        while let Some(page) = self.fetch_next_keyrings(&mut cursor).await? {
+            keyrings.extend(page);
+        }
+        Ok(Some((id, keyrings)))
+    }
+
+    /// Stores the `held` keyrings for this device, and returns the subjects of their rooms.
+    pub(crate) async fn take_keyrings(&self, held: &HeldKeyrings) -> Result<Vec<String>, Error> {
+        let mut subjects = Vec::new();
+        for (subject, room, keyrings) in &held.rooms {
+            match self.give_keyrings(*room, keyrings, &[self.own_reader_key()]).await {
+                Ok(()) => subjects.push(subject.clone()),
+                Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(subjects)
+    }
+
     /// Returns whether the consumers of the user `from` may have unfinished jobs that the user `to` could not decrypt
     /// after taking over from `from`. An example is a job from before `from` became a member. The answer is not
     /// verified, so use it only to ask a person, and never to [share keys](Self::share_all_history) automatically.
@@ -102,6 +146,9 @@ impl Keyrings {
         };
         let mut cursor = KeyringCursor::new(room);
         self.give_chosen_keyrings(&mut cursor, &readers, may_read).await?;
+        if from.is_none() || roster.shares_waiting_jobs() {
+            self.report_all_history(room, to).await?;
+        }
         let is_wanted = |head: &[u8; 32]| from.is_none_or(|from| roster.was_member_after(from, head));
         Ok(roster.uses_keyrings() && !cursor.unopened_roster_events.iter().any(is_wanted))
     }

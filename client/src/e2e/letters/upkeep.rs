@@ -65,7 +65,7 @@ impl Letters {
     }
 
     /// Uploads one-time keys without replacing any, and returns whether the nodes now hold keys of this key store.
-    async fn offer_one_time_keys(&self) -> Result<bool, Error> {
+    pub(crate) async fn offer_one_time_keys(&self) -> Result<bool, Error> {
         let before = self.verifier.read(|records| OlmAccount::load(records, self.client.identity())).await?;
         let pool = self.fetch_one_time_key_status(&before).await?;
         if before.needs_no_upload(&pool) {

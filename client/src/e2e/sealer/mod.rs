@@ -195,6 +195,16 @@ impl Sealer {
         self.state.lock().await.letters.ensure_keys_published().await
     }
 
+    /// Prepares this device to read a room that is about to get these settings. Writers in a forward-secret room send
+    /// keys only to devices with one-time keys, so those are uploaded, unless another key store of this device has some.
+    #[doc(hidden)]
+    pub async fn prepare_for_room(&self, settings: &crate::RoomSettings) -> Result<(), Error> {
+        if settings.keyrings != Some(false) || !settings.policy.encrypt || !self.verifier.is_lasting().await? {
+            return Ok(());
+        }
+        self.state.lock().await.letters.offer_one_time_keys().await.map(drop)
+    }
+
     /// Saves the keys that wait in this device's mailbox in the key store. Does nothing unless the key store is
     /// [on disk](Self::is_lasting).
     #[doc(hidden)]

@@ -54,7 +54,8 @@ impl Sealer {
             state = self.state.lock().await;
         }
         if firings::is_firing(&message) {
-            return self.open_firing(&mut state, message).await;
+            let opened = self.open_firing(&mut state, message).await?;
+            return Ok(self.mark_if_not_shared(&state, opened));
         }
         // A message counts as read only once it is decided. Later messages name its place, and would otherwise seem to
         // reveal a fork after an error, after a cancelled call, or when its key arrives.
@@ -70,8 +71,21 @@ impl Sealer {
         }
         Ok(match opened {
             Ok(body) => Opened { message: Received { body, ..message }, refusal: None, is_plain: false },
-            Err(refusal) => Opened { message, refusal: Some(refusal), is_plain: false },
+            Err(refusal) => {
+                self.mark_if_not_shared(&state, Opened { message, refusal: Some(refusal), is_plain: false })
+            }
         })
+    }
+
+    /// Tells a key that will never come from one that is still to come, by the room's signed roster.
+    fn mark_if_not_shared(&self, state: &SealerState, opened: Opened) -> Opened {
+        let Received { room_id, sequence, ephemeral, .. } = opened.message;
+        let is_hidden = |roster: &Roster| roster.hides_from(self.client.identity().handle.as_str(), sequence.0);
+        let lacks_key = opened.refusal == Some(Refusal::KeyPending) && !ephemeral;
+        match lacks_key && state.rooms.roster(room_id).is_some_and(is_hidden) {
+            true => Opened { refusal: Some(Refusal::NotShared), ..opened },
+            false => opened,
+        }
     }
 
     async fn open_signed(&self, state: &mut SealerState, message: Received) -> Result<Opened, Error> {
@@ -204,8 +218,7 @@ impl Sealer {
         let since = members.iter().find(|member| member.user == handle.as_str()).map_or(0, |it| it.since_sequence);
         let is_earlier = message.sequence.0 < since;
         let otherwise = format!(
-            "Otherwise no key will come, and workers set the message aside. If a consumer keeps delivering it, this gives up \
-             all its jobs before sequence {since}, including readable ones: unibusctl consumer skip {subject} NAME --before {since}"
+            "Otherwise an admin of the room can open all its messages: unibusctl room member share {subject} {handle} --all-history"
         );
         let is_scheduled = stored.headers.last().is_some_and(|header| header.name == PROOF_HEADER);
         if is_scheduled && is_earlier {

@@ -6,6 +6,7 @@ use unibus_proto::subject::Subject;
 
 use super::{Sealer, SealerState};
 use crate::e2e::keyrings::giving::{KeyringCursor, ReturnedKeys, SharedKeyrings};
+use crate::e2e::keyrings::succession::HeldKeyrings;
 use crate::e2e::letters::history::GivenHistory;
 use crate::trust::verifier::LookupPurpose;
 use crate::{Error, ErrorCode};
@@ -13,7 +14,7 @@ use crate::{Error, ErrorCode};
 #[compiled_once]
 impl Sealer {
     /// Gives a member's devices the keys of messages that were published before the member joined, as far as this
-    /// device has them. `None` if the room does not share its history.
+    /// device has them. `None` if the room neither shares its history nor is a work queue with keyrings.
     #[doc(hidden)]
     pub async fn share_history(&self, subject: &Subject, user: &Handle) -> Result<Option<GivenHistory>, Error> {
         self.share_history_keys(subject, user, None).await
@@ -51,7 +52,7 @@ impl Sealer {
         let roster = &rooms[room];
         let shares = roster.policy().share_history;
         let has_keyrings = roster.may_have_keyrings();
-        if !(shares || has_keyrings && earlier_key.is_some()) {
+        if !(shares || roster.shares_waiting_jobs() || has_keyrings && earlier_key.is_some()) {
             return Ok(None);
         }
 
@@ -115,6 +116,19 @@ impl Sealer {
     #[doc(hidden)]
     pub async fn share_all_history(&self, subject: &Subject, user: &Handle) -> Result<bool, Error> {
         self.keyrings.share_all_history(subject, user).await
+    }
+
+    /// Opens all keyrings of this device, so that a device with its user's next key can [take](Self::take_keyrings)
+    /// them. Call it before the key is replaced.
+    #[doc(hidden)]
+    pub async fn hold_keyrings(&self) -> Result<HeldKeyrings, Error> {
+        self.keyrings.hold_keyrings().await
+    }
+
+    /// Stores the `held` keyrings for this device, and returns the subjects of their rooms.
+    #[doc(hidden)]
+    pub async fn take_keyrings(&self, held: &HeldKeyrings) -> Result<Vec<String>, Error> {
+        self.keyrings.take_keyrings(held).await
     }
 
     /// Gives the member `to` the keyrings of the member `from`, or all keyrings. Returns false if this device lacks

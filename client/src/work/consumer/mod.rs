@@ -306,6 +306,8 @@ impl Client {
             .await?;
         }
         let first = state.dead_sequences.first().map_or(state.acked_to, |dead| state.acked_to.min(*dead));
+        // The jobs that were set aside may lie anywhere before that.
+        let first = if state.set_aside > 0 { 0 } else { first };
         for first_sequence in (first..before.0).step_by(u32::MAX as usize) {
             let count = u32::try_from(before.0 - first_sequence).unwrap_or(u32::MAX);
             let done = Settlement { first_sequence, count, outcome: Outcome::Ack.into(), ..Settlement::default() };

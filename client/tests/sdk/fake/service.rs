@@ -321,7 +321,7 @@ impl v1::room_service_server::RoomService for Server {
         let id = RoomId::from_bytes(&decoded.room_id).unwrap();
         let mut state = self.cluster.lock();
         let sequence = state.append_roster(id, event).ok_or_else(|| status(ErrorCode::SequenceMismatch, 0))?;
-        let answer = v1::AppendRosterResponse { sequence, room: Some(state.room(id)) };
+        let answer = v1::AppendRosterResponse { sequence, room: Some(state.room(id)), closed_messages: 0 };
         if state.lose_append_answers > 0 {
             state.lose_append_answers -= 1;
             return broken();

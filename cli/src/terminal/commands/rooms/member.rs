@@ -54,6 +54,7 @@ fn print_member_change(changed: ChangedMember, out: Output) -> Result<()> {
         "user": changed.member.user.as_str(),
         "role": role_name(changed.role),
         "sequence": changed.sequence,
+        "closed_messages": changed.closed_messages,
     });
     out.report("member_change", || value, &changed.summary())?;
     changed.history.map(drop)
@@ -71,10 +72,7 @@ async fn share_all_history(client: &Client, subject: &Subject, user: &Handle, ou
              who reads them can repeat the command",
         ));
     }
-    out.hint(
-        "next: if a worker has set jobs aside already, `unibusctl consumer reset` delivers them again. It also repeats \
-         every later job that the room still has, even a finished one",
-    );
+    out.hint(format!("the consumers of {user} now deliver the jobs that they had set aside, and repeat no other"));
     Ok(())
 }
 

@@ -101,7 +101,7 @@ impl SavedReader {
     pub async fn open(&self, messages: Vec<Received>) -> std::result::Result<Vec<Opened>, Error> {
         let mut opened = self.saved.open(messages.clone()).await?;
         let lacks_letter = |at: &usize| {
-            opened[*at].refusal == Some(Refusal::KeyPending)
+            matches!(opened[*at].refusal, Some(Refusal::KeyPending | Refusal::NotShared))
                 && SealedBody::decode(messages[*at].body.clone()).is_ok_and(|sealed| sealed.keyring_id.is_empty())
         };
         let pending: Vec<usize> = (0..opened.len()).filter(lacks_letter).collect();

@@ -1,6 +1,9 @@
 //! Gives a service a new user key, because the old one was deployed, lost or leaked. The new key is saved in a keeper:
 //! the second secret that admins hold in order to rotate the service's credentials.
 
+use std::collections::BTreeSet;
+
+use unibus_client::e2e::HeldKeyrings;
 use unibus_client::{ErrorCode, RoomCreation, Unibus, keeper_identity};
 use unibus_host::files::{CredentialBundle, Identity};
 use unibus_proto::signed::sha256;
@@ -34,6 +37,17 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
 
     let rooms = rooms_to_rejoin(rotation).await?;
     let service = sign_in_with_old_secret(rotation).await?;
+    let closed = rooms.iter().find(|room| room.has_closed_history && service.is_none() && !args.leaked);
+    if let Some(Dependency { subject, .. }) = closed {
+        let message = format!(
+            "{name} was given earlier messages of {subject}, which only its current secret can pass on to a new key; \
+             nothing was changed"
+        );
+        return Err(Failure::local(message).remedy(format!(
+            "put its working bundle into {name}.credentials, and repeat the command; with --leaked, the command goes on, \
+             and says how an admin of the room opens those messages again"
+        )));
+    }
     let mut consequence = format!(
         "{no_keeper}, so {name} gets a new user key, and its current secret stops working at once (to avoid that, name \
          its keeper with --keeper)"
@@ -155,6 +169,12 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     let name = &keeper.handle;
     let card = keeper.public_card();
     let mut left = Vec::new();
+    let earlier_rooms = rooms_to_rejoin(rotation).await?;
+    // The nodes stop serving the old secret with the replacement, so its keyrings are opened first.
+    let held = match Box::pin(sign_in_with_old_secret(rotation)).await? {
+        Some(service) => service.keys().hold_keyrings().await.during("open the keyrings of its rooms")?,
+        None => HeldKeyrings::default(),
+    };
     let is_repeated = rotation.user.user_key == card.user_key[..];
     if is_repeated && rotation.user.status() == UserStatus::Revoked {
         // Nodes revoke a user while they replace the key, so an interrupted run leaves the user revoked.
@@ -167,12 +187,26 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     };
     left.extend(missing.iter().map(|place| format!("the new key is not confirmed yet: {place}")));
     user::pin_key(rotation.cx, &card).await?;
-    bundle::client_of(client, keeper).who_am_i().await.during("sign in as the keeper")?;
+    let as_keeper = Unibus::from_client(bundle::client_of(client, keeper)).keys_in_memory();
+    as_keeper.client().who_am_i().await.during("sign in as the keeper")?;
+    let kept = as_keeper.keys().take_keyrings(&held).await.during("give its keyrings to the new key")?;
+    let kept: BTreeSet<_> = kept.into_iter().collect();
 
     let mut done =
         bus(client.clone())?.readmit(name, sha256(&card.user_key)).await.during("add it to its rooms again")?;
     let rooms = rooms_to_rejoin(rotation).await?;
-    succession::record_unreadable_jobs(client, &rooms, name, &mut done).await?;
+    done.lacking_keys.retain(|room| !kept.contains(room.as_str()));
+    let (closed, others): (Vec<_>, Vec<_>) = earlier_rooms
+        .into_iter()
+        .filter(|room| !kept.contains(&room.subject))
+        .partition(|room| room.has_closed_history);
+    left.extend(closed.iter().map(|Dependency { subject, .. }| {
+        format!(
+            "{name} was given earlier messages of {subject}, which its new key cannot read yet; before you deploy it, an admin \
+             of the room runs: unibusctl room member share {subject} {name} --all-history"
+        )
+    }));
+    succession::record_unreadable_jobs(client, &others, name, &mut done).await?;
     left.extend(done.left.iter().map(|(room, error)| format!("room {room}: {}", error.message)));
     left.extend(done.lacking_keys.iter().map(|room| {
         format!(
