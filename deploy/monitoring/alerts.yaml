@@ -131,9 +131,9 @@ groups:
           summary: "{{ $labels.consumer }} of {{ $labels.user }} in {{ $labels.room }}: retention has deleted unfinished messages"
           runbook: runbooks/UnibusConsumerMissed.md
 
-      # Every node reports the whole list. Certificates and missed jobs have their own alerts above.
+      # Every node reports the whole list. Certificates, dead letters and missed jobs have their own alerts above.
       - alert: UnibusNeedsAttention
-        expr: max by (job, kind) (unibus_attention_items{kind!~"certificate|missed"}) > 0
+        expr: max by (job, kind) (unibus_attention_items{kind!~"certificate|dead|missed"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:

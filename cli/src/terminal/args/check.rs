@@ -98,7 +98,8 @@ pub enum CheckCommand {
     /// The exit code is 0 (ok), 1 (warning), 2 (critical) or 3 (unknown), as for a Nagios plugin. The options
     /// --waiting, --oldest and --dead each take either one value, which is the critical threshold, or a warning and a
     /// critical threshold, such as `100,1000`. Without these options, the command checks that the consumer exists,
-    /// and warns if retention has recently deleted messages that it had not finished.
+    /// and warns if it has dead letters or jobs that were set aside, or if retention has recently deleted messages that it
+    /// had not finished.
     /// Admins can check the consumers of all users in rooms that they can read.
     #[command(
         before_help = "Examples:
@@ -123,7 +124,8 @@ pub enum CheckCommand {
         /// Report a warning or a critical result if the oldest unacknowledged message is older than this
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::duration))]
         oldest: Option<Thresholds<Duration>>,
-        /// Report a warning or a critical result if the consumer has more than this many dead letters
+        /// Report a warning or a critical result if the consumer has more than this many dead letters. By default,
+        /// any dead letter is a warning
         #[arg(long, value_name = "[WARNING,]CRITICAL", value_parser = parse::thresholds_of(parse::number))]
         dead: Option<Thresholds<u64>>,
         /// Report a warning if retention has deleted unfinished messages within this time; `0s` turns the warning off. A

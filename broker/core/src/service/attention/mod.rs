@@ -42,6 +42,8 @@ enum FindingKind {
     Backup,
     Schedule,
     NoWorker,
+    Dead,
+    SetAside,
     Missed,
     Quota,
     NoAdmin,
@@ -54,12 +56,14 @@ enum FindingKind {
 }
 
 /// All kinds of items with their names in the API, in the order in which they are listed.
-const KIND_NAMES: [(FindingKind, &str); 14] = [
+const KIND_NAMES: [(FindingKind, &str); 16] = [
     (FindingKind::Certificate, "certificate"),
     (FindingKind::Authority, "authority"),
     (FindingKind::Backup, "backup"),
     (FindingKind::Schedule, "schedule"),
     (FindingKind::NoWorker, "no-worker"),
+    (FindingKind::Dead, "dead"),
+    (FindingKind::SetAside, "set-aside"),
     (FindingKind::Missed, "missed"),
     (FindingKind::Quota, "quota"),
     (FindingKind::NoAdmin, "no-admin"),

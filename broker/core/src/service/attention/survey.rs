@@ -114,6 +114,47 @@ impl SurveyedRoom {
         self.finding(FindingKind::NoAdmin, problem, remedy)
     }
 
+    fn dead_letters_finding(&self, consumer: &Consumer) -> Option<Finding> {
+        (consumer.dead > 0).then(|| {
+            let predicate = format!("has {}", format_count(consumer.dead.into(), "dead letter"));
+            let remedy = format!(
+                "`unibusctl consumer dead list {} {}` shows the reasons; then use `consumer dead retry` or `consumer dead \
+                 drop`",
+                self.row.subject, consumer.name
+            );
+            self.consumer_finding(consumer, FindingKind::Dead, &predicate, remedy)
+        })
+    }
+
+    /// Reports the jobs that a consumer has set aside. `since` is the sequence at which its user joined the room.
+    fn set_aside_finding(&self, consumer: &Consumer, since: Option<u64>) -> Finding {
+        let Consumer { user, name, .. } = consumer;
+        let subject = &self.row.subject;
+        let jobs = format_count(consumer.set_aside, "job");
+        let predicate = format!("has set aside {jobs} from outside the membership, which its workers cannot decrypt");
+        let before = since.map_or("SEQUENCE".into(), |since| since.to_string());
+        let skip = format!("`unibusctl consumer skip {subject} {name} --before {before}`");
+        let remedy = match self.row.keyrings {
+            true => format!(
+                "an admin of the room runs `unibusctl room member share {subject} {user} --all-history`, and they are \
+                 delivered; if nobody needs them, {skip}"
+            ),
+            false => format!("the room is forward-secret, so have the jobs published again, and then run {skip}"),
+        };
+        self.consumer_finding(consumer, FindingKind::SetAside, &predicate, remedy)
+    }
+
+    /// Reports that a shared consumer's jobs wait for a user who was a member earlier than the users of its workers.
+    fn declined_jobs_finding(&self, consumer: &Consumer) -> Finding {
+        let predicate = "has jobs from before the membership of its workers, which they cannot decrypt";
+        let remedy = format!(
+            "start a worker as an earlier member, or an admin of the room runs `unibusctl room member share {} USER \
+             --all-history` for the user of the workers",
+            self.row.subject
+        );
+        self.consumer_finding(consumer, FindingKind::SetAside, predicate, remedy)
+    }
+
     fn missed_jobs_finding(&self, consumer: &Consumer, now_ms: u64) -> Option<Finding> {
         let age_ms = now_ms.saturating_sub(consumer.missed_ms);
         (consumer.missed_ms > 0 && Duration::from_millis(age_ms) < MISSED_REPORTED_FOR).then(|| {
@@ -186,10 +227,27 @@ impl<E: Env> Service<E> {
         }
         survey.add(self.stopped_schedule_findings(room, &schedules, quotas)?);
         for consumer in consumers {
+            survey.add(room.dead_letters_finding(&consumer));
+            survey.add(self.closed_jobs_finding(room, &consumer)?);
             survey.add(room.missed_jobs_finding(&consumer, self.shards().log_time_now(room.shard)));
             survey.add(self.no_worker_finding(room, consumer, census).await);
         }
         Ok(())
+    }
+
+    /// Reports the jobs of a consumer that its workers cannot decrypt, because they are from outside the membership.
+    fn closed_jobs_finding(&self, room: &SurveyedRoom, consumer: &Consumer) -> Outcome<Option<Finding>> {
+        let replica = self.shards().group(room.shard)?;
+        let Ok(user) = consumer.user.parse::<Handle>() else { return Ok(None) };
+        let Ok(name) = consumer.name.parse() else { return Ok(None) };
+        if consumer.set_aside > 0 {
+            let member = replica.view(|machine| machine.member(room.id, &user));
+            return Ok(Some(room.set_aside_finding(consumer, member.map(|member| member.since_sequence))));
+        }
+        let has_declined = consumer.waiting > 0
+            && !consumer.shared_with.is_empty()
+            && replica.view(|machine| machine.has_declined(room.id, (&user, &name), consumer.acked_to));
+        Ok(has_declined.then(|| room.declined_jobs_finding(consumer)))
     }
 
     /// Reports an admin of an encrypted or signed room who is revoked or has a new key. Members' devices accept that

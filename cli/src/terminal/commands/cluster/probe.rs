@@ -289,7 +289,10 @@ fn rate_backlog(consumer: &Consumer, room: &Room, age: Duration, limits: Consume
         "set_aside": consumer.set_aside,
         "oldest_s": age.as_secs(),
     });
-    let verdict = metrics.iter().map(Metric::verdict).max().unwrap_or(Verdict::Ok);
+    // No worker will run these jobs until a person acts. With --dead, the caller has said how many are acceptable.
+    let is_stuck = consumer.set_aside > 0 || (dead > 0 && limits.dead.is_none());
+    let least = if is_stuck { Verdict::Warning } else { Verdict::Ok };
+    let verdict = metrics.iter().map(Metric::verdict).fold(least, Verdict::max);
     ProbeResult { verdict, message, metrics, value, details: Vec::new() }
 }
 
@@ -414,10 +417,12 @@ mod tests {
             let limits = ConsumerThresholds { waiting, dead, oldest: Some(bounds(None, Duration::from_secs(90))) };
             rate_backlog(&consumer, &room, age, limits)
         };
-        let found = of(Some(bounds(None, 13)), None);
+        assert_eq!(of(None, None).verdict, Verdict::Warning, "a dead letter");
+        let one_dead = Some(bounds(None, 1));
+        let found = of(Some(bounds(None, 13)), one_dead);
         assert_eq!(found.verdict, Verdict::Ok, "up to the bound");
         assert_eq!((&found.value["waiting"], &found.value["with_workers"]), (&13.into(), &4.into()));
-        assert_eq!(of(Some(bounds(Some(12), 13)), None).verdict, Verdict::Warning);
+        assert_eq!(of(Some(bounds(Some(12), 13)), one_dead).verdict, Verdict::Warning);
         assert_eq!(of(Some(bounds(None, 12)), None).verdict, Verdict::Critical);
         assert_eq!(of(None, Some(bounds(None, 0))).verdict, Verdict::Critical);
     }
