@@ -215,12 +215,38 @@ fn a_rotation_is_not_finished_before_its_secret_is_saved() {
     assert!(dev.fails("unibusctl service rotate billing", &[0]).contains("had stopped working"));
 }
 
+/// Creates the service `billing`, which inherits a job from before its membership.
+fn inherit_job(dev: &Dev) {
+    dev.ok("unibusctl room create jobs && unibusctl service new first --room jobs");
+    dev.ok(&with("first", "consumer put jobs charge"));
+    dev.ok("unibusctl pub jobs old && unibusctl service new billing && unibusctl user hand-over first --to billing");
+}
+
+#[test]
+fn a_new_key_reads_what_the_old_bundle_could() {
+    let dev = Dev::single();
+    inherit_job(&dev);
+    dev.ok("unibusctl room create events && unibusctl pub events shared && unibusctl room create closed");
+    dev.ok(
+        "unibusctl pub closed secret && for room in events closed; do unibusctl room member add $room billing; done",
+    );
+    dev.ok("unibusctl room member share events billing --all-history");
+
+    dev.ok("mv billing.credentials deployed");
+    assert!(dev.fails("unibusctl service rotate billing --yes", &[1]).contains("earlier messages of events"));
+    dev.ok("mv deployed billing.credentials && unibusctl service rotate billing --yes");
+
+    assert_eq!(work(&dev, "billing"), "old");
+    assert_eq!(dev.ok(&with("billing", "sub events --from earliest --until-end --raw")).trim(), "shared");
+    let said = dev.fails(&with("billing", "sub closed --from earliest --until-end --raw"), &[0, 3]);
+    assert!(said.contains("[NOT_SHARED]"), "{said}");
+}
+
 #[test]
 fn a_new_key_is_told_how_to_get_its_inherited_jobs() {
     let dev = Dev::single();
-    dev.ok("unibusctl room create jobs --retain work && unibusctl service new first --room jobs");
-    dev.ok(&with("first", "consumer put jobs charge"));
-    dev.ok("unibusctl pub jobs old && unibusctl service new billing && unibusctl user hand-over first --to billing");
+    inherit_job(&dev);
+    dev.ok("rm billing.credentials");
 
     let remedy = "room member share jobs billing --all-history";
     assert!(dev.fails("unibusctl service rotate billing --yes", &[3]).contains(remedy));

@@ -115,7 +115,7 @@ fn the_audit_log_is_followed() {
 fn jobs_from_outside_a_membership_move_only_with_their_keys() {
     let node = node_with(&["ann", "bob", "carol"]);
     for room in ["inherited", "removed"] {
-        node.ok(&format!("room create {room} --retain work && u room member add {room} ann"));
+        node.ok(&format!("room create {room} && u room member add {room} ann"));
         node.ok(&format!("--profile ann consumer put {room} work"));
     }
     node.ok("pub inherited job && u user hand-over ann --to bob");

@@ -225,7 +225,7 @@ impl World {
             "GetAudience" => GetAudienceRequest { room, ..Default::default() }.encode_to_vec(),
             "GetKeyring" => GetKeyringRequest { room, keyring_id: unique(32), ..Default::default() }.encode_to_vec(),
             "ListKeyrings" => ListKeyringsRequest { room, ..Default::default() }.encode_to_vec(),
-            "AddWraps" => AddWrapsRequest { room, wraps: vec![] }.encode_to_vec(),
+            "AddWraps" => AddWrapsRequest { room, ..Default::default() }.encode_to_vec(),
             "PutKeyring" => {
                 // "other" is a well-signed keyring of somebody else.
                 let writer = &self.actor(if object == "other" { "victim" } else { caller }).identity;

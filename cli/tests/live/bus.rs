@@ -166,11 +166,11 @@ fn a_missing_key_is_a_refusal_without_ciphertext_and_no_damage() {
         bus.create_room("team.secrets").await.unwrap();
         bus.publisher("team.secrets").await.unwrap().send("before bob").await.unwrap();
         let added = bus.add_member("team.secrets", "bob", RoomRole::Member).await.unwrap();
-        assert_eq!(added.history, Ok(None));
+        assert_eq!((added.history, added.closed_messages), (Ok(None), 1));
 
         let mut messages = bob.subscribe("team.secrets").from_earliest().until_end().await.unwrap();
         let error = messages.next().await.unwrap().unwrap_err();
-        assert!(matches!(error.refusal(), Some(Refusal::KeyPending | Refusal::Withheld)), "{error}");
+        assert_eq!(error.refusal(), Some(Refusal::NotShared), "{error}");
         assert_eq!(error.code, ErrorCode::Forbidden);
         assert!(messages.next().await.is_none());
         let mut items = bob.subscribe("team.secrets").from_earliest().until_end().await.unwrap();

@@ -109,17 +109,35 @@ fn jobs_from_before_a_membership_are_skipped_without_repeating_later_ones() {
     node.ok("room create jobs.in && seq 2 | u pub jobs.in --lines && u service new billing --room jobs.in");
     ok(&node, "u pub jobs.in after && svc consumer put jobs.in w --from earliest");
     assert_eq!(shell(&node, "svc consume jobs.in w --until-empty -- cat").out, "after");
-    assert!(shell(&node, "svc explain jobs.in 1").out.contains("consumer skip jobs.in NAME --before 3"));
+    assert!(shell(&node, "svc explain jobs.in 1").out.contains("--all-history"));
+    assert!(node.ok("status --json").contains("consumer skip jobs.in w --before 3"));
 
     ok(&node, "svc consumer skip jobs.in w --before 3");
+    ok(&node, "svc check consumer jobs.in w");
     assert_eq!(ok(&node, "svc consume jobs.in w --until-empty -- cat"), "");
 }
 
 #[test]
-fn a_late_worker_sets_earlier_jobs_aside_and_a_work_queue_keeps_them() {
+fn a_late_worker_gets_the_jobs_of_a_work_queue_and_of_a_room_for_services() {
     let node = Node::start();
-    node.ok("room create jobs.in --retain work && seq 2000 | u pub jobs.in --lines -H host:a");
-    node.ok("service new billing --room jobs.in && u pub jobs.in after -H host:a");
+    node.ok("room create jobs.queue --retain work && u service new api --new-room jobs.log");
+    node.ok("pub jobs.queue one && u pub jobs.log two");
+
+    let said = node.shell("u service new billing --room jobs.queue --room jobs.log");
+
+    assert!(said.code == Some(0) && !said.err.contains("cannot read"), "{said:?}");
+    ok(&node, "svc consumer put jobs.queue w && svc consumer put jobs.log w");
+    assert_eq!(ok(&node, "svc consume jobs.queue w --until-empty -- cat"), "one");
+    assert_eq!(ok(&node, "svc consume jobs.log w --until-empty -- cat"), "two");
+}
+
+#[test]
+fn jobs_that_a_late_worker_sets_aside_need_attention_until_their_keys_are_given() {
+    let node = Node::start();
+    node.ok("room create jobs.in && seq 2000 | u pub jobs.in --lines -H host:a");
+    let remedy = "room member share jobs.in billing --all-history";
+    let said = node.shell("u service new billing --room jobs.in && u pub jobs.in after -H host:a");
+    assert!(said.err.contains("cannot read 2,000 earlier messages") && said.err.contains(remedy), "{said:?}");
     ok(&node, "svc consumer put jobs.in w --key host");
 
     let said = shell(&node, "svc consume jobs.in w --until-empty -- cat");
@@ -127,11 +145,25 @@ fn a_late_worker_sets_earlier_jobs_aside_and_a_work_queue_keeps_them() {
     assert_eq!((said.code, &*said.out), (Some(0), "after"), "{}", said.err);
     assert_eq!(said.err.matches("warning: ").count(), 1, "{}", said.err);
     assert!(ok(&node, "svc consumer list jobs.in --json").contains("\"set_aside\":2000"));
-    assert!(ok(&node, "svc check consumer jobs.in w").contains("'set aside'=2000"));
+    let checked = shell(&node, "svc check consumer jobs.in w");
+    assert!(checked.code == Some(1) && checked.out.contains("'set aside'=2000"), "{checked:?}");
+    assert!(node.ok("status --json").contains(remedy));
     assert!(ok(&node, "svc explain jobs.in 1500 --consumer w").starts_with("set_aside: "));
-    node.ok("consumer put jobs.in own");
-    // The job that the late worker has finished is deleted.
-    assert_eq!(node.ok("consume jobs.in own --until-empty --lines"), ok(&node, "seq 2000"));
+
+    node.ok(remedy);
+    assert_eq!(ok(&node, "svc consume jobs.in w --until-empty --lines"), ok(&node, "seq 2000"));
+    ok(&node, "svc check consumer jobs.in w");
+}
+
+#[test]
+fn dead_letters_need_attention() {
+    let node = with_service();
+    ok(&node, "svc consumer put jobs.in w --deliveries-max 1 && u pub jobs.in job");
+    shell(&node, "svc consume jobs.in w --until-empty -- false");
+
+    assert!(node.ok("status --json").contains("consumer w of billing in jobs.in has 1 dead letter"));
+    assert_eq!(node.shell("u check consumer jobs.in w").code, Some(1));
+    node.ok("check consumer jobs.in w --dead 1");
 }
 
 #[test]

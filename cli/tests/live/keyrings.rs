@@ -264,6 +264,28 @@ fn sharing_with_somebody_who_is_no_member_is_an_error() {
 }
 
 #[test]
+fn the_creator_of_a_forward_secret_room_reads_it() {
+    let node = Node::start();
+    node.ok("user invite bob | u join && u room create board --forward-secret && u room member add board bob");
+
+    node.ok("--profile bob pub board offer");
+
+    assert_eq!(node.ok("sub board --from earliest --until-end --raw").trim(), "offer");
+}
+
+#[test]
+fn an_invited_worker_reads_the_jobs_that_wait_in_a_work_queue() {
+    let node = Node::start();
+    node.ok(
+        "room create jobs --retain work && u pub jobs one && u user invite bob --room jobs >token && u pub jobs two",
+    );
+
+    node.ok("join <token");
+
+    assert_eq!(node.ok("--profile bob sub jobs --from earliest --until-end --raw"), "one\ntwo\n");
+}
+
+#[test]
 fn a_work_queue_shares_its_history_only_with_keyrings() {
     let node = Node::start();
     node.ok("identity new bob");

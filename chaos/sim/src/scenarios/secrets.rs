@@ -40,7 +40,7 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
         ("said from before somebody left", Err(Refusal::Stale)),
         ("said after that", Ok("three".into())),
         ("said before bob came", Ok("four".into())),
-        ("said while bob was gone", Err(Refusal::KeyPending)),
+        ("said while bob was gone", Err(Refusal::NotShared)),
     ];
     for (keyrings, found) in found {
         if found != expected {

@@ -13,7 +13,7 @@ use unibus_proto::v1::{ConsumerSettings, Rate, SavedConsumer};
 
 use crate::coverage::api;
 use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, number_of};
-use crate::route::{ALL_ROOMS, Keeping, Place, Protection, Scope, Steering, Terms, User};
+use crate::route::{ALL_ROOMS, Place, Scope, Steering, Terms, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
 use crate::world::{Journal, Task, World};
@@ -101,10 +101,7 @@ impl World {
             places = self.model.places().into_iter().filter(|place| self.model.may_read(user, *place)).collect();
         }
         for place in places {
-            let mut from = self.start_after_move(user, place, terms.from_latest).await?;
-            if scope == Scope::Filter {
-                from = from.max(self.start_of_filter(user, place).await?);
-            }
+            let from = self.start_after_move(user, place, terms.from_latest).await?;
             self.model.room(place).consumers.insert((user, scope), Consumer { terms, from, is_paused: false });
         }
         Ok(true)
@@ -138,20 +135,6 @@ impl World {
         let room = self.model.room(place);
         room.consumers.entry((user, Scope::Room)).or_insert(Consumer { terms, from: 0, is_paused: false });
         Ok(is_held)
-    }
-
-    /// The earliest start of a new filter in a room. Without shared history, that is the user's latest admission.
-    async fn start_of_filter(&self, user: User, place: Place) -> Checked<u64> {
-        let room = &self.model.rooms[&place];
-        if !room.protection.encrypts()
-            || room.protection == Protection::SharedHistory
-            || room.keeping == Keeping::UntilDone
-        {
-            return Ok(0);
-        }
-        let admin = self.bus(User::Ada);
-        let members = self.site.insist(async || admin.client().members(room.id).await).await?;
-        Ok(members.iter().find(|member| member.user == user.name()).map_or(0, |member| member.since_sequence))
     }
 
     /// Returns the first sequence of a consumer that was just moved. Only an admin's skip may delete jobs.

@@ -52,7 +52,7 @@ impl World {
         let room = self.model.room(place);
         for sent in room.messages.values_mut().filter(|_| room.protection != Protection::ForwardSecret) {
             let entitled = self.entitled.entry(sent.number).or_default();
-            if entitled.contains(&user) {
+            if entitled.contains(&user) || room.keeping == Keeping::UntilDone {
                 entitled.insert(successor);
             }
             let is_passed =

@@ -89,6 +89,8 @@ struct Room {
     /// An admin has certified this room's creation.
     is_certified: bool,
     policy: RoomPolicy,
+    /// An admin has signed that the room is a work queue, which gives its keyrings to every member.
+    was_queue: bool,
     /// The time that its creator has signed.
     created_ms: u64,
     /// The number of rooms that were created before it.

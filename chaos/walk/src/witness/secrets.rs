@@ -163,7 +163,7 @@ impl Witness {
             return Ok(());
         }
 
-        let is_shared = terms.is_for_state || room.policy.share_history;
+        let is_shared = terms.is_for_state || room.policy.share_history || room.was_queue;
         let is_invited = is_shared && room.invitations.contains(&reader);
         let may_read = is_invited || is_chosen(room, &self.rosters[&terms.roster_hash], is_shared, &reader);
         ensure!(Secret, may_read, "has wrapped a keyring of {} in {} for {:?}", terms.user, room.subject, wrap.to);

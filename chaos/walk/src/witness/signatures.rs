@@ -110,6 +110,7 @@ impl Witness {
             subject: event.subject.clone(),
             creator: event.subject_user.clone(),
             policy: event.policy.unwrap_or_default(),
+            was_queue: event.until_acked(),
             is_certified: false,
             created_ms: event.created_ms,
             order: self.rooms.len(),
@@ -133,6 +134,9 @@ impl Witness {
         let knows_key = sender.has_root || self.pins_of(sender).compared_users.contains(user);
         let is_true_key = self.is_key_of(user, &event.subject_key_fingerprint);
         ensure!(Asked, event.op() != RosterOp::Add || is_true_key || !knows_key, "has signed a false key of {user}");
+        if let Some(room) = self.rooms.get_mut(&event.room_id) {
+            room.was_queue |= event.until_acked();
+        }
         Ok(())
     }
 
