@@ -94,6 +94,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("in-order", Quick, each workers::in_order, "No job overtakes one that waits for its retry"),
     scenario!("killed-worker", Quick, each workers::killed_worker, "A killed worker's jobs go to the next one"),
     scenario!("late-worker", Quick, each jobs::late_worker, "Messages from before a membership are set aside"),
+    scenario!("late-queue-worker", Quick, each jobs::late_queue_worker, "A work queue gives a new member its jobs"),
     scenario!("missing-key", Quick, each jobs::missing_key, "A job waits for its key, and uses up no delivery"),
     scenario!("forged-job", Quick, each jobs::forged_job, "An unverifiable job is a dead letter, and frees its key"),
     scenario!("refused-room", Quick, each jobs::refused_room, "A refused room is parked while the others go on"),
