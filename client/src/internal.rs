@@ -20,6 +20,7 @@ pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::outbox::Answer;
 use crate::publish::outbox::{Draft, Target};
+pub use crate::rooms::NamedSwitches;
 pub use crate::rooms::aftermath::Aftermath;
 pub use crate::rpc::paging::list_up_to;
 pub use crate::rpc::verdict::RepeatKey;

@@ -2,6 +2,7 @@
 //! successor, and `aftermath.rs` has the steps that end a user's key.
 
 pub(crate) mod aftermath;
+mod expected;
 pub(crate) mod key_uses;
 pub(crate) mod succession;
 
@@ -11,8 +12,9 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRetention, RoomRole};
+use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 
+pub use self::expected::NamedSwitches;
 use crate::bus::{Unibus, invalid_error, parse_room_id, parse_subject};
 use crate::e2e::GivenHistory;
 use crate::{CreatedRoom, Error, ErrorCode, RoomSettings};
@@ -104,9 +106,12 @@ impl Unibus {
     }
 
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
-    /// the existing room has a different policy, or if the caller may not read it. It is `FORBIDDEN` if the trust file
-    /// would refuse the new room, or if a service or agent with a root of trust finds a room whose creator is not
-    /// entitled. A policy without a retention matches a room with any.
+    /// the existing room differs in a setting that `policy` names, or if the caller may not read it. It is `FORBIDDEN` if
+    /// the trust file would refuse the new room, or if a service or agent with a root of trust finds a room whose
+    /// creator is not entitled.
+    ///
+    /// A policy names `encrypt` and `persist`, the other switches that it turns on, and the limits that it sets. All other
+    /// settings are left to the room's admins.
     ///
     /// Cancel safe: a cancelled call may have created the room, and the next call finds it.
     ///
@@ -139,6 +144,20 @@ impl Unibus {
     /// # }
     /// ```
     pub async fn ensure_room_with(&self, room: &str, settings: RoomSettings) -> Result<CreatedRoom, Error> {
+        Box::pin(self.ensure_room_naming(room, settings, NamedSwitches::of(settings.policy))).await
+    }
+
+    /// Like [`ensure_room_with`](Self::ensure_room_with), for a language whose callers can omit each switch of the policy.
+    /// An existing room must match `named` instead of these switches.
+    ///
+    /// Cancel safe: the next call completes a cancelled one.
+    #[doc(hidden)]
+    pub async fn ensure_room_naming(
+        &self,
+        room: &str,
+        settings: RoomSettings,
+        named: NamedSwitches,
+    ) -> Result<CreatedRoom, Error> {
         let policy = settings.policy;
         let subject = parse_subject(room)?;
         let found = match self.client.room(&subject).await {
@@ -158,19 +177,7 @@ impl Unibus {
         };
 
         self.keys.verifier().check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
-        let existing = normalize_policy(found.policy.unwrap_or_default());
-        // A program that names no retention leaves it to the room's admins.
-        let wanted = normalize_policy(RoomPolicy { retention: policy.retention.or(existing.retention), ..policy });
-        if existing != wanted {
-            let message = format!(
-                "ensure room {room}: the room exists with a different policy: found {}, expected {}; change the \
-                 room's policy, or use another subject",
-                describe_policy(existing),
-                describe_policy(wanted)
-            );
-            return Err(Error::new(ErrorCode::AlreadyExists, message));
-        }
-        require_matching_settings(room, &found, &settings)?;
+        expected::require_named_settings(&found, &settings, named)?;
 
         if settings.private {
             Box::pin(self.require_private_room(room)).await?;
@@ -345,44 +352,4 @@ impl Unibus {
 
 fn parse_user(text: &str) -> Result<Handle, Error> {
     text.parse().map_err(|why| invalid_error(&format!("user {text:?}"), why))
-}
-
-/// Fails if an existing room differs from `settings` in `until_acked`, `keyrings` or `guests`.
-fn require_matching_settings(room: &str, found: &Room, settings: &RoomSettings) -> Result<(), Error> {
-    let choices = [
-        ("a work queue", found.until_acked, settings.until_acked),
-        ("a room with keyrings", found.keyrings, settings.keyrings),
-        ("a room that takes guests", found.guests, settings.guests),
-    ];
-    let differing = choices.into_iter().find(|(_, found, wanted)| *wanted == Some(!*found));
-    let Some((kind, is_found, _)) = differing else { return Ok(()) };
-    let difference = match is_found {
-        true => format!("is {kind}, expected one that is not"),
-        false => format!("is not {kind}"),
-    };
-    let message =
-        format!("ensure room {room}: the room exists, but {difference}; change the room, or use another subject");
-    Err(Error::new(ErrorCode::AlreadyExists, message))
-}
-
-/// Normalizes a policy for comparison: a retention without limits becomes `None`.
-fn normalize_policy(policy: RoomPolicy) -> RoomPolicy {
-    RoomPolicy { retention: policy.retention.filter(|limits| *limits != RoomRetention::default()), ..policy }
-}
-
-/// Describes a policy, as in `(encrypted, stored)`.
-fn describe_policy(policy: RoomPolicy) -> String {
-    let mut words = vec![
-        if policy.encrypt { "encrypted" } else { "plaintext" }.to_owned(),
-        if policy.persist { "stored" } else { "ephemeral" }.to_owned(),
-    ];
-    words.extend(policy.sign.then(|| "signed".to_owned()));
-    words.extend(policy.share_history.then(|| "sharing its history".to_owned()));
-    if let Some(RoomRetention { max_age_ms, max_bytes, max_messages }) = policy.retention {
-        let limits = [(max_age_ms, "ms"), (max_bytes, "bytes"), (max_messages, "messages")];
-        words.extend(
-            limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("keeping {limit} {unit}")),
-        );
-    }
-    format!("({})", words.join(", "))
 }

@@ -74,10 +74,17 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         Call::Room { room } => describe_room(&bus?.room(&room).await?),
         Call::EnsureRoom { room, encrypted, stored, signed, share_history, private, retention, work_queue } => {
             let retention = retention.map(Into::into);
-            let policy = RoomPolicy { encrypt: encrypted, persist: stored, sign: signed, share_history, retention };
+            let named = unibus_client::internal::NamedSwitches { persist: stored, sign: signed, share_history };
+            let policy = RoomPolicy {
+                encrypt: encrypted,
+                persist: stored.unwrap_or(true),
+                sign: signed.unwrap_or(false),
+                share_history: share_history.unwrap_or(false),
+                retention,
+            };
             let settings = RoomSettings::new(policy).private(private.unwrap_or(false));
             let settings = work_queue.into_iter().fold(settings, RoomSettings::until_acked);
-            describe_room(&Box::pin(bus?.ensure_room_with(&room, settings)).await?.room)
+            describe_room(&Box::pin(bus?.ensure_room_naming(&room, settings, named)).await?.room)
         }
         Call::RemoveRoom { room } => {
             match pinned {

@@ -121,9 +121,9 @@ pub enum Call {
     EnsureRoom {
         room: String,
         encrypted: bool,
-        stored: bool,
-        signed: bool,
-        share_history: bool,
+        stored: Option<bool>,
+        signed: Option<bool>,
+        share_history: Option<bool>,
         private: Option<bool>,
         retention: Option<Retention>,
         work_queue: Option<bool>,
@@ -178,7 +178,7 @@ pub enum Call {
     },
 }
 
-/// The limits beyond which a room deletes its oldest messages.
+/// The limits of a room. At those on size and count, a work queue makes its publishers wait.
 #[derive(Deserialize)]
 pub struct Retention {
     age_ms: Option<u64>,
