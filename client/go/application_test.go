@@ -152,7 +152,7 @@ func TestAServiceAnswersAnOlderClientThatForwardsHeaders(t *testing.T) {
 	go s.room.Serve(s.ctx, func(context.Context, *Message) ([]byte, error) { return []byte("answered"), nil })
 	unfiltered := apply(publishOptions{}, []PublishOption{WithHeader(requestHeader, strings.Repeat("0", 32))})
 
-	same(t, "answer", string(ok(s.room.request(s.ctx, nil, unfiltered)).body), "answered")
+	same(t, "answer", string(ok(s.room.request(s.ctx, nil, nil, unfiltered)).body), "answered")
 }
 
 type fixedTracer struct{ noTracer }

@@ -209,7 +209,7 @@ func TestAServiceAnswersGoAndRust(t *testing.T) {
 	// The time includes the first use of the room, which a busy machine delays.
 	brief, cancel := context.WithTimeout(ctx, 3*time.Second)
 	defer cancel()
-	fails(t, errorOf(room.Request(brief, nil)), ErrOverloaded, "no service")
+	fails(t, errorOf(room.Request(brief, nil)), ErrNoReplier, "no service")
 
 	serving, stop := context.WithCancel(ctx)
 	var service sync.WaitGroup

@@ -44,6 +44,7 @@ const (
 	ErrDiskFull         = fault.DiskFull
 	ErrNoLeader         = fault.NoLeader
 	ErrUnreachable      = fault.Unreachable
+	ErrNoReplier        = fault.NoReplier
 	ErrOutcomeUnknown   = fault.OutcomeUnknown
 	ErrCorrupt          = fault.Corrupt
 	// ErrCancelled means that the context has ended. The error also matches the context's error.

@@ -51,10 +51,12 @@ type Message struct {
 	isLoaded     bool
 	loadErr      error
 	replyHeaders []*v1.Header
+	// parts is nil unless the message is a request.
+	parts *parts
 }
 
 // NewMessage returns a message that belongs to no room, with which a test can call a handler.
-func NewMessage(body []byte) *Message { return &Message{body: body} }
+func NewMessage(body []byte) *Message { return &Message{body: body, parts: &parts{}} }
 
 // Header returns the value of the last header with a name, or the empty string.
 func (m *Message) Header(name string) string {

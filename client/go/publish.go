@@ -32,6 +32,7 @@ type publishOptions struct {
 	headers     []*v1.Header
 	id          *v1.MessageId
 	keepsFirst  bool
+	failsFast   bool
 	ttl         time.Duration
 	due         *When
 	replyTo     *v1.Position
@@ -44,7 +45,7 @@ type publishOptions struct {
 
 // protocolHeaders describe one particular message, and would make readers misread any other.
 var protocolHeaders = []string{
-	askHeader, offerHeader, requestHeader, replyHeader, "unibus-part", "unibus-offset", failedHeader,
+	askHeader, offerHeader, requestHeader, replyHeader, partHeader, offsetHeader, failedHeader, undeliveredHeader,
 	inviteHeader, directHeader, busyHeader, typeHeader, "unibus-signature", "unibus-schedule-proof", e2e.UnverifiedHeader,
 }
 

@@ -6,7 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"unibus/internal/fault"
@@ -17,18 +19,30 @@ import (
 
 // The headers of request.proto.
 const (
-	askHeader     = "unibus-ask"
-	offerHeader   = "unibus-offer"
-	requestHeader = "unibus-request"
-	replyHeader   = "unibus-reply"
-	toHeader      = "unibus-to"
-	failedHeader  = "unibus-failed"
-	inviteHeader  = "unibus-invite"
-	directHeader  = "unibus-direct"
-	busyHeader    = "unibus-busy"
+	askHeader         = "unibus-ask"
+	offerHeader       = "unibus-offer"
+	requestHeader     = "unibus-request"
+	replyHeader       = "unibus-reply"
+	toHeader          = "unibus-to"
+	failedHeader      = "unibus-failed"
+	inviteHeader      = "unibus-invite"
+	directHeader      = "unibus-direct"
+	busyHeader        = "unibus-busy"
+	partHeader        = "unibus-part"
+	offsetHeader      = "unibus-offset"
+	undeliveredHeader = "unibus-undelivered"
 )
 
+// stepHeaders are the headers that have the id of a request as their value, and say what a message is.
+var stepHeaders = []string{askHeader, offerHeader, requestHeader, replyHeader, busyHeader, partHeader, undeliveredHeader}
+
 const (
+	// The pause between two asks for a free service doubles from the first to the second of these.
+	askPause    = 250 * time.Millisecond
+	askPauseMax = time.Second
+	// This long before its deadline, a request without an offer asks a node whether the room is served at all.
+	diagnosisLead = time.Second
+
 	defaultRequestTimeout = 10 * time.Second
 	requestIDBytes        = 16
 	// All request ids of a line begin with the same bytes, by which the nodes select its answers. The other
@@ -47,8 +61,7 @@ const (
 // headers before its own, so the last one counts.
 func (m *Message) step() (kind, id string) {
 	for _, header := range slices.Backward(m.Headers) {
-		isStep := slices.Contains([]string{askHeader, offerHeader, requestHeader, replyHeader, busyHeader}, header.Name)
-		if isStep && len(header.Value) == 2*requestIDBytes {
+		if slices.Contains(stepHeaders, header.Name) && len(header.Value) == 2*requestIDBytes {
 			return header.Name, header.Value
 		}
 	}
@@ -91,6 +104,11 @@ func (r *Room) listen(
 			}
 			switch kind, id := m.step(); {
 			case kind == "":
+			case kind == undeliveredHeader:
+				// A node makes this notice, so it is not encrypted. No other member can send under this device's id.
+				if m.device == string(r.bus.identity.Device.DeviceId) {
+					hear(kind, id, m)
+				}
 			case m.unreadable == nil:
 				hear(kind, id, m)
 			case warnings.allows():
@@ -159,11 +177,21 @@ type invitation struct {
 }
 
 // call is an attempt at a request. It receives the first offer unless it has a replier, and then that replier's reply
-// or refusal.
+// or refusal, or the notice that no copy of its question has reached anybody.
 type call struct {
 	id    string
-	to    *replier
 	heard chan *Message
+	// show is nil unless the requester wants the parts of the answer. hasParts is signalled when some are waiting.
+	show       func(part []byte)
+	hasParts   chan struct{}
+	shownBytes int
+
+	// The lock of the line guards these until the call has its last message.
+	to *replier
+	// copies counts the copies of the question that may reach the replier.
+	copies     int
+	parts      [][]byte
+	heardBytes int
 }
 
 func (l *line) hear(kind, id string, m *Message) {
@@ -174,11 +202,56 @@ func (l *line) hear(kind, id string, m *Message) {
 	case kind == offerHeader && c.to == nil:
 		c.to = new(replierOf(m))
 		c.heard <- m
+	case kind == undeliveredHeader && c.copies > 0:
+		if c.copies--; c.copies == 0 {
+			c.heard <- m
+			delete(l.calls, id)
+		}
 	case c.to == nil || *c.to != replierOf(m):
+	case kind == partHeader && c.show != nil && m.Header(offsetHeader) == strconv.Itoa(c.heardBytes):
+		if len(m.body) > 0 && c.heardBytes+len(m.body) <= bodyBytesMax {
+			c.parts = append(c.parts, m.body)
+			c.heardBytes += len(m.body)
+			select {
+			case c.hasParts <- struct{}{}:
+			default:
+			}
+		}
 	case kind == replyHeader || kind == busyHeader:
 		c.heard <- m
 		delete(l.calls, id)
 	}
+}
+
+// showParts passes the waiting parts on. It runs in the requester's goroutine, so that a slow one holds up no other call.
+func (l *line) showParts(c *call) {
+	l.mu.Lock()
+	parts := c.parts
+	c.parts = nil
+	l.mu.Unlock()
+	for _, part := range parts {
+		c.shownBytes += len(part)
+		c.show(part)
+	}
+}
+
+// addCopy counts a copy of a question before it is sent. It reports false if the call already has its last message.
+func (l *line) addCopy(c *call) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.calls[c.id] == nil {
+		return false
+	}
+	c.copies++
+	return true
+}
+
+// dropCopy records that a copy of a question was sent nowhere, and reports whether that holds for all of them.
+func (l *line) dropCopy(c *call) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	c.copies--
+	return c.copies == 0
 }
 
 // useInvitation addresses a call to the sender of the newest valid invitation, and reports whether there was one.
@@ -287,21 +360,33 @@ func (r *Room) checkNoConsumers(ctx context.Context) error {
 	return fault.Advise(fault.New(fault.Invalid, problem, r.Subject()), remedy)
 }
 
+// FailFast makes a request fail with [ErrNoReplier] as soon as nobody serves the room. By default, it waits for a service
+// until its deadline, and so outlasts the restart of one. It waits for a busy service in any case.
+func FailFast() PublishOption { return func(o *publishOptions) { o.failsFast = true } }
+
 // Request asks one free service of the room, and waits for its answer until the context's deadline, or for 10 seconds
-// if it has none. The only option that applies is [WithHeader].
+// if it has none. The options that apply are [WithHeader] and [FailFast].
 //
-// The error is [ErrOverloaded] or [ErrUnreachable] if no service got the request in time, [ErrOutcomeUnknown] if one
-// took it but did not answer in time, and a [ServiceError] if its handler failed. Consecutive requests skip the search
-// for a free service; see [NoDirect].
+// The error is [ErrNoReplier] if nobody serves the room, [ErrOverloaded] or [ErrUnreachable] if no service got the
+// request in time for another reason, [ErrOutcomeUnknown] if one took it but did not answer in time, and a
+// [ServiceError] if its handler failed. Consecutive requests skip the search for a free service; see [NoDirect].
 func (r *Room) Request(ctx context.Context, body []byte, options ...PublishOption) (*Message, error) {
+	return r.RequestInParts(ctx, body, nil, options...)
+}
+
+// RequestInParts is like [Room.Request], but passes each part of the answer to show as it arrives, in the caller's
+// goroutine. The parts add up to the body of the reply. A service that fails may already have sent some.
+func (r *Room) RequestInParts(
+	ctx context.Context, body []byte, show func(part []byte), options ...PublishOption,
+) (*Message, error) {
 	r.bus.counters.requests.Add(1)
 	ctx, end := r.bus.tracer.Start(ctx, Operation{Name: "request", Subject: r.Subject()})
-	reply, err := r.request(ctx, body, publishOptionsOf(options))
+	reply, err := r.request(ctx, body, show, publishOptionsOf(options))
 	end(0, err)
 	return reply, err
 }
 
-func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Message, error) {
+func (r *Room) request(ctx context.Context, body []byte, show func([]byte), o publishOptions) (*Message, error) {
 	if o.id != nil || o.ttl != 0 || o.due != nil {
 		return nil, fault.New(fault.Invalid, "request to %s: a request takes no ID, TTL or delay", r.Subject())
 	}
@@ -318,7 +403,7 @@ func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Mes
 	deadline, _ := ctx.Deadline()
 	maySkipSearch := time.Until(deadline) >= invitationStands && hasSpareHeaders(o.headers)
 	for {
-		reply, err := r.attempt(ctx, body, o, maySkipSearch)
+		reply, err := r.attempt(ctx, body, show, o, maySkipSearch)
 		if err != errRefused {
 			return reply, err
 		}
@@ -329,14 +414,19 @@ func (r *Room) request(ctx context.Context, body []byte, o publishOptions) (*Mes
 // errRefused means that the addressed service will never handle the question, so another one may.
 var errRefused = errors.New("refused")
 
-// isTurnedAway reports whether a message was certainly sent nowhere, as is a direct question whose service is gone.
+// isTurnedAway reports whether a message was certainly sent nowhere, as is a question whose service is gone.
 func isTurnedAway(err error) bool {
 	return err != nil && fault.Of(err).Code == fault.Overloaded && fault.Of(err).Happened == fault.No
 }
 
 // attempt chooses a service, and sends it the question under a new id.
-func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySkipSearch bool) (*Message, error) {
-	c := &call{heard: make(chan *Message, 2)}
+func (r *Room) attempt(
+	ctx context.Context, body []byte, show func([]byte), o publishOptions, maySkipSearch bool,
+) (*Message, error) {
+	c := &call{heard: make(chan *Message, 2), show: show}
+	if show != nil {
+		c.hasParts = make(chan struct{}, 1)
+	}
 	retries := r.bus.conn.Retries()
 	var hasAsked, isLastAskSent bool
 	failure := func(err error) error {
@@ -349,7 +439,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	defer l.leave(c.id)
 
 	o.headers = slices.Clone(o.headers)
-	ask := func() error {
+	ask := func(ctx context.Context) error {
 		err := r.sendStep(ctx, askHeader, c.id, nil)
 		isLastAskSent = err == nil
 		hasAsked = hasAsked || isLastAskSent
@@ -359,7 +449,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	isDirect := maySkipSearch && l.useInvitation(c, rosterChanges)
 	if isDirect {
 		onlyHeader(directHeader, c.id)(&o)
-	} else if _, err := l.repeat(ctx, c, 250*time.Millisecond, time.Second, ask); err != nil {
+	} else if err := r.search(ctx, l, c, o.failsFast, ask); err != nil {
 		return nil, failure(err)
 	}
 	onlyHeader(toHeader, hex.EncodeToString([]byte(c.to.producer)))(&o)
@@ -367,8 +457,11 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	begun := time.Now()
 	wasSent := false
 	reply, err := l.repeat(ctx, c, time.Second, 30*time.Second, func() error {
+		if !l.addCopy(c) {
+			return nil
+		}
 		err := r.sendStep(ctx, requestHeader, c.id, body, o.headers...)
-		if isDirect && !wasSent && isTurnedAway(err) {
+		if isTurnedAway(err) && l.dropCopy(c) {
 			return errRefused
 		}
 		err = ignoreTransient(err)
@@ -393,7 +486,7 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 		return nil, fault.Advise(fault.Unanswered(err), "check whether the work was done before you repeat the request")
 	}
 
-	if kind, _ := reply.step(); kind == busyHeader {
+	if kind, _ := reply.step(); kind != replyHeader {
 		l.dropInvitations(*c.to)
 		return nil, errRefused
 	}
@@ -401,17 +494,59 @@ func (r *Room) attempt(ctx context.Context, body []byte, o publishOptions, maySk
 	if reply.Header(inviteHeader) == c.id {
 		l.addInvitation(invitation{*c.to, begun.Add(invitationStands), rosterChanges})
 	}
+	if show != nil {
+		l.showParts(c)
+	}
 	if reply.Header(failedHeader) != "" {
 		return nil, &ServiceError{reply.User, string(reply.body)}
 	}
+	if show != nil && c.shownBytes < len(reply.body) {
+		show(slices.Clone(reply.body[c.shownBytes:]))
+	}
 	return reply, nil
+}
+
+// search repeats ask until a service offers to take the call. Meanwhile it finds out whether the room is served at all:
+// from the start if the request fails fast, and otherwise just before the deadline.
+func (r *Room) search(ctx context.Context, l *line, c *call, failsFast bool, ask func(context.Context) error) error {
+	ctx, stop := context.WithCancel(ctx)
+	defer stop()
+	var isUnserved atomic.Bool
+	var delay time.Duration
+	if deadline, _ := ctx.Deadline(); !failsFast {
+		left := time.Until(deadline)
+		delay = left - min(diagnosisLead, left/2)
+	}
+	defer time.AfterFunc(delay, func() {
+		for pause := askPause; ctx.Err() == nil; pause = min(2*pause, askPauseMax) {
+			request := &v1.FindReplierRequest{Room: names.ByID(r.id)}
+			if found, err := v1.NewMessageServiceClient(r.bus.conn).FindReplier(ctx, request); err == nil {
+				isUnserved.Store(!found.IsServed)
+			}
+			if failsFast && isUnserved.Load() {
+				stop()
+			}
+			sleep(ctx, pause)
+		}
+	}).Stop()
+
+	_, err := l.repeat(ctx, c, askPause, askPauseMax, func() error { return ask(ctx) })
+	isLate := errors.Is(err, context.DeadlineExceeded)
+	if err == nil || !isUnserved.Load() || !isLate && !failsFast {
+		return err
+	}
+	unserved := fault.New(fault.NoReplier, "request to %s: no service runs in the room, so none got it", r.Subject())
+	if isLate {
+		return fault.Because(unserved, context.DeadlineExceeded)
+	}
+	return unserved
 }
 
 // searchFailure returns the error of a request that no service has taken. hasAsked says whether the nodes have passed
 // on a search for a service, and isOutage whether calls to them fail now.
 func (r *Room) searchFailure(err error, hasAsked, isOutage bool) error {
 	switch {
-	case !errors.Is(err, context.DeadlineExceeded):
+	case !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, fault.NoReplier):
 		return err
 	case isOutage:
 		const problem = "request to %s: calls to the nodes fail, so nothing was sent"
@@ -422,7 +557,7 @@ func (r *Room) searchFailure(err error, hasAsked, isOutage bool) error {
 		return fault.Advise(fault.Because(slow, err), "allow more time, or check the nodes with `unibusctl status`")
 	}
 	busy := fault.New(fault.Overloaded, "request to %s: no service was free in time", r.Subject())
-	return fault.Advise(fault.Because(busy, err), "start a service in the room, allow more time, or check the nodes")
+	return fault.Advise(fault.Because(busy, err), "start another service in the room, allow more time, or check the nodes")
 }
 
 // repeat sends a step at doubling intervals until its answer arrives.
@@ -434,10 +569,24 @@ func (l *line) repeat(
 		if err := send(); err != nil {
 			return nil, err
 		}
+		m, err := l.await(ctx, c, pause+travelTime(time.Since(begun)))
+		if m != nil || err != nil {
+			return m, err
+		}
+	}
+}
+
+// await returns the next message of a call, or nil after the timeout. It shows the parts that arrive meanwhile.
+func (l *line) await(ctx context.Context, c *call, timeout time.Duration) (*Message, error) {
+	late := time.After(timeout)
+	for {
 		select {
 		case m := <-c.heard:
 			return m, nil
-		case <-time.After(pause + travelTime(time.Since(begun))):
+		case <-c.hasParts:
+			l.showParts(c)
+		case <-late:
+			return nil, nil
 		case <-ctx.Done():
 			return nil, fault.Ended(ctx)
 		case <-l.life.Done():

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -165,6 +166,57 @@ func TestADirectQuestionToAServiceThatHasEndedFindsAnother(t *testing.T) {
 
 	same(t, "replier", ok(s.room.Request(s.ctx, nil)).User, s.alice.name)
 	same(t, "runs", runs.Load(), 1)
+}
+
+func TestAQuestionIsGivenUpOnlyWhenAllItsCopiesAreReturned(t *testing.T) {
+	c := &call{id: requestID(1, 1), to: &replier{}, heard: make(chan *Message, 2)}
+	l := &line{calls: map[string]*call{c.id: c}}
+	l.addCopy(c)
+	l.addCopy(c)
+
+	l.hear(undeliveredHeader, c.id, &Message{})
+	same(t, "notices after one of two copies", len(c.heard), 0)
+	l.hear(undeliveredHeader, c.id, &Message{})
+	same(t, "notices after both", len(c.heard), 1)
+	same(t, "a further copy is sent", l.addCopy(c), false)
+}
+
+func TestAStreamedAnswerArrivesWhileItsHandlerRuns(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, Ephemeral())
+	seen := make(chan struct{})
+	go s.room.Serve(s.ctx, func(_ context.Context, m *Message) ([]byte, error) {
+		done(m.WritePart([]byte("one ")))
+		<-seen
+		done(m.WritePart([]byte("two ")))
+		return []byte("three"), nil
+	})
+	var parts []string
+	show := func(part []byte) {
+		if parts = append(parts, string(part)); len(parts) == 1 {
+			close(seen)
+		}
+	}
+
+	reply := ok(ok(s.bob.connect(t).Room(s.ctx, s.room.Subject())).RequestInParts(s.ctx, nil, show))
+
+	same(t, "first part", parts[0], "one ")
+	same(t, "parts", strings.Join(parts, ""), "one two three")
+	same(t, "reply", string(ok(reply.Body())), "one two three")
+}
+
+func TestTooManyPartsFailTheRequestEvenIfTheHandlerIgnoresIt(t *testing.T) {
+	t.Parallel()
+	s := newScene(t, Ephemeral())
+	go s.room.Serve(s.ctx, func(_ context.Context, m *Message) ([]byte, error) {
+		for m.WritePart(make([]byte, 100_000)) == nil {
+		}
+		return nil, nil
+	})
+
+	_, isFailure := errorOf(s.room.Request(s.ctx, nil)).(*ServiceError)
+
+	same(t, "the service has failed", isFailure, true)
 }
 
 func TestEachOfManyCompetingRequestsRunsOnce(t *testing.T) {

@@ -44,7 +44,8 @@ const (
 func NoDirect() WorkOption { return func(o *workOptions) { o.noDirect = true } }
 
 // Serve answers the requests of the room. Any number of services share the work, and each request goes to one of
-// them. If the handler fails, the requester gets a [ServiceError] with only the type of the error.
+// them. If the handler fails, the requester gets a [ServiceError] with only the type of the error. To stream an
+// answer, the handler calls [Message.WritePart].
 //
 // When the context ends, Serve answers the requests that it has accepted and returns nil. Until about two seconds
 // after its last answer, it stays to send requesters that ask it directly to other services. [Bus.Close] stops
@@ -337,6 +338,7 @@ func (s *service) offer(id string, begun *time.Time) {
 // start runs the handler. Its slot is free before the reply is sent, since the next question may follow at once.
 func (s *service) start(request *Message) {
 	_, id := request.step()
+	request.parts = newParts(s.life, s.room, id)
 	s.running++
 	s.room.bus.unfinished.Add(1)
 	go func() {
@@ -346,7 +348,7 @@ func (s *service) start(request *Message) {
 		result := s.room.bus.handle(context.WithoutCancel(s.life), operation, s.timeout, s.handler)
 		took := time.Since(begun)
 		// The next handler may reuse the buffer.
-		result.answer = slices.Clone(result.answer)
+		result.answer = request.parts.end(result.answer)
 		s.post(func() {
 			s.running--
 			s.isQuick = took <= quickHandler

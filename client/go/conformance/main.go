@@ -46,6 +46,8 @@ type request struct {
 	UntilEmpty    bool           `json:"until_empty"`
 	InOrder       bool           `json:"in_order"`
 	KeepFirst     bool           `json:"keep_first"`
+	InParts       bool           `json:"in_parts"`
+	FailFast      bool           `json:"fail_fast"`
 	StopAfter     *int           `json:"stop_after"`
 	TTLs          []milliseconds `json:"ttls_ms"`
 	MessageID     *string        `json:"message_id"`
@@ -277,11 +279,14 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 				d.write(q, "item", object{"request": details(ctx, m)})
 				m.AddReplyHeader("served-by", "driver")
 			}
+			if q.InParts {
+				return nil, streamWords(m)
+			}
 			return capitalise(m)
 		}
 		return object{}, room.Serve(ctx, answer, unibus.Parallel(q.Parallel), ready)
 	case "request":
-		return ask(ctx, room, q)
+		return d.ask(ctx, room, q)
 	case "put_file":
 		content, err := os.Open(q.Path)
 		if err != nil {
@@ -449,13 +454,38 @@ func capitalise(m *unibus.Message) ([]byte, error) {
 	return body, err
 }
 
-func ask(ctx context.Context, room *unibus.Room, q request) (object, error) {
+func streamWords(m *unibus.Message) error {
+	body, err := m.Body()
+	if err != nil {
+		return err
+	}
+	for word := range bytes.SplitSeq(body, []byte(" ")) {
+		if string(word) == "raise" {
+			return fmt.Errorf("cannot answer %s", body)
+		}
+		if err := m.WritePart(bytes.ToUpper(word)); err != nil {
+			return err
+		}
+		time.Sleep(200 * time.Millisecond)
+	}
+	return nil
+}
+
+func (d *driver) ask(ctx context.Context, room *unibus.Room, q request) (object, error) {
 	if q.Timeout > 0 {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, q.Timeout.duration())
 		defer cancel()
 	}
-	reply, err := room.Request(ctx, q.Body, publishOptions(q)...)
+	options := publishOptions(q)
+	if q.FailFast {
+		options = append(options, unibus.FailFast())
+	}
+	var show func([]byte)
+	if q.InParts {
+		show = func(part []byte) { d.write(q, "item", object{"part": object{"body": text(part)}}) }
+	}
+	reply, err := room.RequestInParts(ctx, q.Body, show, options...)
 	if failed, hasFailed := errors.AsType[*unibus.ServiceError](err); hasFailed {
 		return object{"service_error": true, "reason": failed.Reason}, nil
 	} else if err != nil {

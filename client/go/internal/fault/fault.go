@@ -42,6 +42,7 @@ const (
 	NoLeader         Code = "NO_LEADER"
 	Draining         Code = "DRAINING"
 	Unreachable      Code = "UNREACHABLE"
+	NoReplier        Code = "NO_REPLIER"
 	OutcomeUnknown   Code = "OUTCOME_UNKNOWN"
 	Corrupt          Code = "CORRUPT"
 	Internal         Code = "INTERNAL"
@@ -139,6 +140,7 @@ var advice = map[Code]struct {
 	NoLeader:         {Safe, checkNodes},
 	Draining:         {Safe, wait},
 	Unreachable:      {Safe, "check that the nodes are running, and that their addresses are correct"},
+	NoReplier:        {Safe, "start a service in the room, or retry once it runs"},
 	OutcomeUnknown:   {SameID, checkNodes + sameID},
 	Corrupt:          {Never, "a node is faulty or compromised, or has lost data; tell the cluster's admins"},
 	Internal:         {SameID, checkNodes + sameID},
@@ -204,6 +206,16 @@ func Uncertain(err error) *Error {
 	return inDoubt(e, advice[e.Code].retry != Safe || e.Code == DiskFull)
 }
 
+// WithoutID changes the advice of a new error in doubt for a call that takes no id, so that no repeat of it is safe.
+// [Harmless] undoes that.
+func WithoutID(e *Error) *Error {
+	if e.Retry == SameID {
+		e.retryIfCertain = cmp.Or(e.retryIfCertain, Safe)
+		e.Retry = Never
+	}
+	return e
+}
+
 // Unanswered returns a copy of err, which has ended the wait for the answer to a request, as OUTCOME_UNKNOWN.
 func Unanswered(err error) *Error { return inDoubt(Of(err), false) }
 
@@ -240,7 +252,7 @@ func Harmless(err error) *Error {
 	if e.Code == OutcomeUnknown {
 		e.Code = Unreachable
 	}
-	if e.Retry == SameID {
+	if e.Retry == SameID || e.retryIfCertain != "" && !e.isFinal {
 		e.Retry = cmp.Or(e.retryIfCertain, Safe)
 		e.retryIfCertain = ""
 		e.Remedy = strings.TrimSuffix(e.Remedy, sameID)

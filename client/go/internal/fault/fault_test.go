@@ -62,3 +62,10 @@ func TestAnUnknownOutcomeDoesNotPermitAForbiddenRetry(t *testing.T) {
 		}
 	}
 }
+
+func TestACallWithoutAnIDIsNeverToldToRepeatIt(t *testing.T) {
+	e := WithoutID(Uncertain(New(NoLeader, "why")))
+	if e.Retry != Never || e.Happened != Unknown || !IsTransient(e) || Harmless(e).Retry != Safe {
+		t.Errorf("found %+v", e)
+	}
+}

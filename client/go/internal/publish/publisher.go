@@ -293,6 +293,9 @@ func (p *Publisher) Doubt(m *Message, err error) *fault.Error {
 	}
 
 	e := fault.Uncertain(err)
+	if !p.sender.room.Policy.Persist {
+		fault.WithoutID(e)
+	}
 	if e.Code != fault.OutcomeUnknown && e.Code != fault.Cancelled {
 		remedy = e.Remedy + "; but " + remedy
 	}
