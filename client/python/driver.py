@@ -10,7 +10,7 @@ import sys
 import time
 from base64 import b64decode, b64encode
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
 from datetime import datetime, timedelta, timezone
@@ -361,23 +361,39 @@ class Driver:
                 raise RuntimeError(f"cannot answer {message.body!r}")
             return unibus.Response(message.body.upper(), {"served-by": "driver"} if request.get("details") else None)
 
+        async def words(message: unibus.Message) -> AsyncGenerator[bytes, None]:
+            for word in message.body.split(b" "):
+                if word == b"raise":
+                    raise RuntimeError(f"cannot answer {message.body!r}")
+                yield word.upper()
+                await asyncio.sleep(0.2)
+
         async def announce() -> None:
             await ready.wait()
             write(request, item={"ready": True})
 
         ready = asyncio.Event()
         announcing = asyncio.create_task(announce())
+        handler = words if request.get("in_parts") else upper
         try:
             with suppress(asyncio.CancelledError):
-                await (await self.room(request)).serve(upper, parallel=request["parallel"], ready=ready)
+                await (await self.room(request)).serve(handler, parallel=request["parallel"], ready=ready)
         finally:
             announcing.cancel()
 
     async def do_request(self, request: Fields) -> Fields:
         room = await self.room(request)
         options = {"timeout": seconds(request, "timeout_ms")} if request.get("timeout_ms") is not None else {}
+        options |= {"headers": request.get("headers"), "fail_fast": bool(request.get("fail_fast"))}
         try:
-            reply = await room.call(b64decode(request["body"]), headers=request.get("headers"), **options)
+            if request.get("in_parts"):
+                parts = room.call_in_parts(b64decode(request["body"]), **options)
+                async for part in parts:
+                    write(request, item={"part": {"body": b64encode(part).decode()}})
+                assert parts.reply is not None
+                reply = parts.reply
+            else:
+                reply = await room.call(b64decode(request["body"]), **options)
         except unibus.ServiceError as error:
             return {"service_error": True, "reason": error.reason}
         details = {"headers": reply.headers} if request.get("details") else {}

@@ -1,10 +1,16 @@
-"""A replier that leaves in an orderly way costs no request, although its caller asks it directly."""
+"""Repliers that leave, answers in parts, and handlers that block."""
 
+import asyncio
+import itertools
 import signal
+import threading
+import time
+from collections.abc import AsyncGenerator, Generator
 
 import pytest
 from support import TIMEOUT, program, raises
 
+import unibus
 from unibus.sync import Bus, Room
 
 # A direct question must be turned away within this many seconds, also on a busy machine, or its outcome is unknown.
@@ -49,7 +55,7 @@ def test_no_request_goes_to_a_program_that_has_ended(bus: Bus, ending: str) -> N
         service.send_signal(signal.SIGTERM)
         assert service.wait(TIMEOUT) == 0
 
-    with raises("OVERLOADED"):
+    with raises("NO_REPLIER"):
         room.call("second", timeout=REFUSAL_TIMEOUT)
 
 
@@ -59,6 +65,101 @@ def test_no_request_goes_to_a_removed_member(bus: Bus) -> None:
         room.call("first", timeout=TIMEOUT)
         room.remove_member("bob")
 
-        with raises("OVERLOADED"):
+        with raises("NO_REPLIER"):
             room.call("second", timeout=REFUSAL_TIMEOUT)
         service.kill()
+
+
+def test_a_killed_replier_costs_no_timeout(bus: Bus) -> None:
+    room = room_with_bob(bus, "rpc.ending.killed")
+    with program(SERVICE, room.subject, "close") as service:
+        room.call("first", timeout=TIMEOUT)
+        room.call("second", timeout=TIMEOUT)
+        service.kill()
+        service.wait()
+
+        with raises("NO_REPLIER"):
+            room.call("third", timeout=TIMEOUT, fail_fast=True)
+
+
+def test_a_generator_streams_its_answer_to_a_thread(bus: Bus) -> None:
+    room = bus.ensure_room("rpc.parts.threads", stored=False)
+    seen = threading.Event()
+    stop = threading.Event()
+
+    def count(request: unibus.Message) -> Generator[str | unibus.Response, None, str]:
+        yield "one "
+        seen.wait(TIMEOUT)
+        yield unibus.Response("two ", {"model": "small"})
+        return "three"
+
+    service = threading.Thread(target=lambda: room.serve(count, stop=stop))
+    service.start()
+    try:
+        parts = room.call_in_parts("count", timeout=TIMEOUT)
+        assert next(parts) == b"one "
+        seen.set()
+        assert b"".join(parts) == b"two three"
+        assert parts.reply is not None
+        assert (parts.reply.body, parts.reply.headers["model"]) == (b"one two three", "small")
+    finally:
+        stop.set()
+        service.join()
+
+
+def test_an_endless_generator_is_ended_at_the_limit_of_an_answer(bus: Bus) -> None:
+    subject = bus.ensure_room("rpc.parts.endless", stored=False).subject
+
+    async def main() -> None:
+        ended = asyncio.Event()
+
+        async def endless(request: unibus.Message) -> AsyncGenerator[bytes, None]:
+            try:
+                for part in itertools.repeat(bytes(50_000)):
+                    yield part
+            finally:
+                ended.set()
+
+        async with unibus.connect("bob") as other:
+            room = await other.room(subject)
+            serving = asyncio.create_task(room.serve(endless))
+            with pytest.raises(unibus.ServiceError, match="exceeds"):
+                async for _ in room.call_in_parts("go", timeout=TIMEOUT):
+                    pass
+            await asyncio.wait_for(ended.wait(), TIMEOUT)
+            serving.cancel()
+            await asyncio.wait([serving])
+
+    bus.room(subject).add_member("bob")
+    asyncio.run(main())
+
+
+def run_jobs(bus: Bus, subject: str, handler: object, count: int) -> None:
+    """Runs an asyncio worker with one handler for each job."""
+    room = bus.ensure_room(subject)
+    room.add_member("bob")
+    for number in range(count):
+        room.publish(str(number))
+
+    async def main() -> None:
+        async with unibus.connect("bob") as other:
+            await other.consumer(subject, "workers").run(handler, parallel=count, until_empty=True)  # type: ignore[arg-type]
+
+    asyncio.run(main())
+
+
+def test_plain_handlers_of_an_asyncio_worker_run_side_by_side(bus: Bus) -> None:
+    everybody = threading.Barrier(8)
+
+    run_jobs(bus, "jobs.blocking.plain", lambda job: everybody.wait(TIMEOUT), 8)
+
+    assert not everybody.broken
+
+
+def test_an_async_handler_that_blocks_is_reported_once(bus: Bus, caplog: pytest.LogCaptureFixture) -> None:
+    async def block(job: unibus.Job) -> None:
+        time.sleep(0.15)  # noqa: ASYNC251
+
+    run_jobs(bus, "jobs.blocking.async", block, 8)
+
+    assert sum("parallel=8 runs one at a time" in record.getMessage() for record in caplog.records) == 1

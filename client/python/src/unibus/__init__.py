@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from . import sync
-from ._bus import Bus, Room, Subscription, connect
+from ._bus import Bus, Parts, Room, Subscription, connect
 from ._consumer import Backlog, Batch, Consumer, DeadJob, DeadLetters
 from ._entries import Change, Entry, Fence, Removed, Resealed, Schedule, Snapshot, Written
 from ._errors import Cut, DeadLetter, Error, RetryIn, ServiceError
@@ -42,6 +42,7 @@ __all__ = [
     "Lock",
     "Member",
     "Message",
+    "Parts",
     "Removed",
     "Reply",
     "Resealed",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextlib import closing
 from datetime import datetime
 from typing import TYPE_CHECKING, cast, final
@@ -24,6 +24,9 @@ from ._values import Ack, Body, File, Headers, Member, Message, Reply, Response,
 
 if TYPE_CHECKING:
     from .opentelemetry import Tracing
+
+Part = Body | Response
+Answer = Part | None
 
 
 def connect(
@@ -350,18 +353,35 @@ class Room:
         names = {"filter": self.subject, "consumer": name, "owner": owner, "pinned": self._to}
         return Consumer(self._connection, names, settings)
 
-    async def call(self, body: Body, *, headers: Headers | None = None, timeout: float = 10) -> Reply:
-        """Sends a request to one of the room's services, and returns its reply or raises `ServiceError`."""
-        request = encode("request", to=self._to, headers=pairs(headers), timeout_ms=milliseconds("timeout", timeout))
+    async def call(
+        self, body: Body, *, headers: Headers | None = None, timeout: float = 10, fail_fast: bool = False
+    ) -> Reply:
+        """Sends a request to one of the room's services, and returns its reply or raises `ServiceError`.
+
+        If nobody serves the room, it raises `NO_REPLIER`: at once with `fail_fast`, and otherwise after `timeout`.
+        """
+        request = self._request(headers, timeout, fail_fast, in_parts=False)
         with self._connection.span("request", self.subject):
             fields, answer = await self._connection.call(request, to_bytes(body))
             if fields["failed"]:
                 raise ServiceError(self.subject, answer.decode(errors="replace"))
         return Reply(fields["message"], answer)
 
+    def call_in_parts(
+        self, body: Body, *, headers: Headers | None = None, timeout: float = 10, fail_fast: bool = False
+    ) -> Parts:
+        """Sends a request as `call` does, and iterates over the parts of its answer. `timeout` covers all of them."""
+        request = self._request(headers, timeout, fail_fast, in_parts=True)
+        with self._connection.span("request", self.subject):
+            return Parts(self._connection, self._connection.traced(request), to_bytes(body), self.subject)
+
+    def _request(self, headers: Headers | None, timeout: float, fail_fast: bool, in_parts: bool) -> bytes:
+        fields = {"headers": pairs(headers), "timeout_ms": milliseconds("timeout", timeout)}
+        return encode("request", to=self._to, fail_fast=fail_fast, in_parts=in_parts, **fields)
+
     async def serve(
         self,
-        handler: Callable[[Message], Awaitable[Body | Response | None]],
+        handler: Callable[[Message], Awaitable[Answer] | AsyncGenerator[Part, None] | Generator[Part, None, Answer] | Answer],
         *,
         parallel: int = 1,
         timeout: float = 3600,
@@ -370,6 +390,8 @@ class Room:
         ready: asyncio.Event | None = None,
     ) -> None:
         """Answers requests with the results of `handler`, and sets `ready` once requests can arrive.
+
+        A handler that is a generator streams its answer: `call_in_parts` gets each yielded part, and `call` their sum.
 
         If the handler raises, the requester learns only the exception's type. After `timeout` the request fails, and
         the handler is cancelled unless it runs in a thread. A service stops as `Consumer.run` does.
@@ -470,3 +492,33 @@ class Subscription(Reader[Message]):
             await self._items.next()
             self._is_ready = True
         return self
+
+
+@final
+class Parts(Reader[bytes]):
+    """The parts of an answer, which add up to its body. Iteration raises the errors of `Room.call`, also after parts.
+
+    Closing the object gives the request up, although its service goes on.
+    """
+
+    def __init__(self, connection: Connection, request: bytes, body: bytes, subject: str) -> None:
+        self._items = connection.items(request, body=body)
+        self._items.stream.may_have_effect = True
+        self._subject = subject
+        self.reply: Reply | None = None
+        """The whole reply with its headers, once the iteration has reached the end."""
+
+    def _value_of(self, item: Item) -> bytes:
+        return item[1]
+
+    async def __anext__(self) -> bytes:
+        try:
+            return await super().__anext__()
+        except StopAsyncIteration:
+            stream = self._items.stream
+            if not stream.has_succeeded:
+                raise
+        if stream.result["failed"]:
+            raise ServiceError(self._subject, stream.result_body.decode(errors="replace"))
+        self.reply = Reply(stream.result["message"], stream.result_body)
+        raise StopAsyncIteration

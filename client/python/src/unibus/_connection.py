@@ -68,10 +68,12 @@ class Answer(ABC):
 class Items(ABC):
     """The items of a call. The call is cancelled when nothing refers to this object any more."""
 
-    def __init__(self, connection: Connection, request: bytes, has_credit: bool, put: Callable[[Frame], None]) -> None:
+    def __init__(
+        self, connection: Connection, request: bytes, body: bytes, has_credit: bool, put: Callable[[Frame], None]
+    ) -> None:
         connection.check()
         self._connection = connection
-        self.stream = Stream(connection.engine, request, put, has_credit)
+        self.stream = Stream(connection.engine, request, body, put, has_credit)
         weakref.finalize(self, self.stream.forget).atexit = False
 
     @abstractmethod
@@ -90,6 +92,12 @@ class Task(Protocol):
     is_cancelled: bool
 
     async def run(self, call_handler: Callable[[Task], Awaitable[object]]) -> None: ...
+
+    def send_parts(self, returned: object) -> object:
+        """Sends the parts that a service's generator yields, and returns its result. Returns any other value as it is."""
+
+    async def send_async_parts(self, returned: object) -> object:
+        """Like `send_parts`, for an asynchronous generator."""
 
     def settle_cancelled(self) -> None:
         """Reports that a cancelled handler has ended, so that its job or key may run again in this worker."""
@@ -138,7 +146,7 @@ class Connection(ABC):
     def answer(self) -> Answer: ...
 
     @abstractmethod
-    def items(self, request: bytes, has_credit: bool = False) -> Items: ...
+    def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> Items: ...
 
     @abstractmethod
     def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool: ...

@@ -186,9 +186,12 @@ class Engine:
 class Stream:
     """A call with items. It hands its frames to `put`, and its reader passes each of them to `take`."""
 
-    def __init__(self, engine: Engine, request: bytes, put: Callable[[Frame], None], has_credit: bool) -> None:
+    def __init__(
+        self, engine: Engine, request: bytes, body: bytes, put: Callable[[Frame], None], has_credit: bool
+    ) -> None:
         self.result: Fields = {}
         """The last result, once `take` has returned None."""
+        self.result_body = b""
         self.has_succeeded = False
         """True once `take` has seen the call end without an error or a cancellation."""
         self._engine = engine
@@ -196,8 +199,9 @@ class Stream:
         self._has_credit = has_credit
         self._consumed = 0
         self._is_cancelled = False
-        self._is_finished = False
-        self._call = engine.begin(self, request)
+        self.may_have_effect = False
+        """True if closing the bus leaves the outcome of the call unknown."""
+        self._call = engine.begin(self, request, body)
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
         self._put((kind, text, body))
@@ -210,9 +214,10 @@ class Stream:
             self._put(frame)
             if self._is_cancelled:
                 return None
-            if kind == CLOSED and not self._is_finished:
+            if kind == CLOSED and not self.may_have_effect:
                 raise _errors.closed()
             self.result = fields_of(kind, text)
+            self.result_body = body
             self.has_succeeded = True
             return None
 
@@ -229,7 +234,7 @@ class Stream:
 
     def write(self, piece: bytes) -> None:
         """Sends the next piece of a file. An empty piece completes the file, which may be stored from then on."""
-        self._is_finished = not piece
+        self.may_have_effect = not piece
         self.send(b'{"op":"write"}' if piece else b'{"op":"finish"}', piece)
 
     def drain(self) -> None:

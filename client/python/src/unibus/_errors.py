@@ -74,7 +74,7 @@ class Cut(Error):
 
 
 class ServiceError(Exception):
-    """Raised by `Room.call` if the service's handler has failed. The bus has worked, so this is no `Error`."""
+    """Raised by a request whose service's handler has failed. The bus has worked, so this is no `Error`."""
 
     def __init__(self, subject: str, reason: str) -> None:
         super().__init__(subject, reason)

@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, closing, suppress
 from typing import Any
 
 from ._connection import Connection, Event, Handler, Pool, Task
@@ -61,6 +61,7 @@ class Delivery:
         self.message = job_of(item) if self._is_job else Message(fields["message"], body)
         self.is_cancelled = False
         self._stream = stream
+        self._reply_headers: list[tuple[str, str]] = []
         operation = "process" if self._is_job else "serve"
         self._span = connection.span(operation, self.message.subject, self.message, consumer)
 
@@ -76,24 +77,51 @@ class Delivery:
             if not isinstance(error, Exception):
                 raise
 
+    def send_parts(self, returned: Any) -> object:
+        if self._is_job or not inspect.isgenerator(returned):
+            return returned
+        with closing(returned):
+            while not self.is_cancelled:
+                try:
+                    part = next(returned)
+                except StopIteration as end:
+                    return end.value
+                self._send_part(part)
+        raise asyncio.CancelledError
+
+    async def send_async_parts(self, returned: Any) -> object:
+        if self._is_job or not inspect.isasyncgen(returned):
+            return returned
+        async with aclosing(returned):
+            async for part in returned:
+                self._send_part(part)
+                # A generator that never suspends could not be cancelled otherwise.
+                await asyncio.sleep(0)
+        return None
+
+    def _send_part(self, part: Any) -> None:
+        self._stream.send(b'{"op":"part","task":%d}' % self.id, self._body_of(part))
+
+    def _body_of(self, answer: Any) -> bytes:
+        """Returns the bytes of an answer or of a part, and keeps its headers for the reply."""
+        if isinstance(answer, Response):
+            self._reply_headers += pairs(answer.headers)
+            answer = answer.body
+        return to_bytes(answer)
+
     def settle_cancelled(self) -> None:
         # The library ignores this if the handler has reported a result of its own.
         self._stream.send(encode("settle", task=self.id, **outcome_of(asyncio.CancelledError())))
 
     def _success(self, returned: Any) -> tuple[bytes, bytes]:
         """Returns the input that acknowledges the job or answers the request. Raises if `returned` is unusable."""
-        done = b'{"op":"settle","task":%d,"outcome":"done"}' % self.id
-        if returned is None:
-            return done, b""
         if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
             kind = type(returned).__name__
             raise TypeError(f"the handler returned a {kind} instead of doing its work; await or exhaust it there")
-        if self._is_job:
-            return done, b""
-        if isinstance(returned, Response):
-            done = encode("settle", task=self.id, outcome="done", headers=pairs(returned.headers))
-            returned = returned.body
-        return done, to_bytes(returned)
+        body = b"" if self._is_job or returned is None else self._body_of(returned)
+        if self._reply_headers:
+            return encode("settle", task=self.id, outcome="done", headers=self._reply_headers), body
+        return b'{"op":"settle","task":%d,"outcome":"done"}' % self.id, body
 
     def _fail(self, error: BaseException) -> None:
         outcome = outcome_of(error, self._is_job)

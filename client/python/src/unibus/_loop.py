@@ -1,18 +1,28 @@
 """Runs an engine on an event loop, which learns of results from the engine's descriptor."""
 
 import asyncio
+import contextvars
 import inspect
+import json
+import threading
+import time
+import types
 from collections import Counter, deque
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
+from concurrent.futures import Future
 from typing import Any
 
 from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work, close_request
 from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item, Receiver, fields_of
-from ._errors import Error, Unseen, warn
+from ._errors import Error, Unseen, log, warn
 from ._values import Ack, Message, ack_of
 
 # Python handles Ctrl-C only between calls of the library, so a wait in the main thread lasts at most this long.
 INTERRUPT_INTERVAL_MS = 100
+# A handler that runs for this many seconds without awaiting has blocked the event loop. asyncio's debug mode agrees.
+BLOCKING_MIN = 0.1
+# A busy host or a collection of garbage can stall one handler, so only this many in a row are reported.
+BLOCKING_HANDLERS_MIN = 3
 
 
 class Background:
@@ -54,13 +64,13 @@ class LoopConnection(Connection):
     def answer(self) -> Answer:
         return LoopAnswer(self)
 
-    def items(self, request: bytes, has_credit: bool = False) -> Items:
-        return LoopItems(self, request, has_credit)
+    def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> Items:
+        return LoopItems(self, request, body, has_credit)
 
     def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool:
         if not (isinstance(stop, asyncio.Event | None) and isinstance(ready, asyncio.Event | None)):
             raise TypeError("expected `stop` and `ready` to be of type asyncio.Event")
-        return TaskPool(self.items(request), handler, stop)
+        return TaskPool(self.items(request), handler, stop, json.loads(request)["parallel"])
 
     def spawn(self, work: Work) -> None:
         self.in_background(work)
@@ -236,9 +246,9 @@ class OrphanedPublish:
 
 
 class LoopItems(Items):
-    def __init__(self, connection: Connection, request: bytes, has_credit: bool) -> None:
+    def __init__(self, connection: Connection, request: bytes, body: bytes, has_credit: bool) -> None:
         self._frames: asyncio.Queue[Frame] = asyncio.Queue()
-        super().__init__(connection, request, has_credit, self._frames.put_nowait)
+        super().__init__(connection, request, body, has_credit, self._frames.put_nowait)
 
     async def next(self) -> Item | None:
         self._connection.engine.check_process()
@@ -248,12 +258,62 @@ class LoopItems(Items):
         return self.stream.take(await self._frames.get())
 
 
-class TaskPool(Pool):
-    """Runs each handler in an asyncio task."""
+def is_async(handler: Handler) -> bool:
+    """Returns true for an `async def`, and for an object whose `__call__` is one."""
+    functions = (handler, type(handler).__call__)
+    return any(inspect.iscoroutinefunction(it) or inspect.isasyncgenfunction(it) for it in functions)
 
-    def __init__(self, items: Items, handler: Handler, stop: asyncio.Event | None) -> None:
+
+def start_in_thread(function: Callable[[], T]) -> Future[T]:
+    """Calls a function in a new thread. An executor would limit `parallel`, and a hung call would block the exit."""
+    result: Future[T] = Future()
+    result.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            result.set_result(function())
+        except StopIteration as error:
+            # A future of asyncio refuses this type.
+            result.set_exception(RuntimeError(f"the handler raised {error!r}"))
+        except BaseException as error:  # noqa: BLE001
+            result.set_exception(error)
+
+    threading.Thread(target=contextvars.copy_context().run, args=[run], name="unibus-handler", daemon=True).start()
+    return result
+
+
+@types.coroutine
+def timed(work: Awaitable[T], on_step: Callable[[float], None]) -> Generator[Any, None, T]:
+    """Awaits `work`, and reports the seconds for which each of its steps holds the event loop."""
+    steps = work.__await__()
+    thrown: BaseException | None = None
+    while True:
+        begun = time.monotonic()
+        try:
+            awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        finally:
+            thrown = None
+            on_step(time.monotonic() - begun)
+        try:
+            yield awaited
+        except BaseException as error:  # noqa: BLE001
+            thrown = error
+
+
+class TaskPool(Pool):
+    """Runs each handler in an asyncio task. A plain function that must run beside others gets a thread too."""
+
+    def __init__(self, items: Items, handler: Handler, stop: asyncio.Event | None, parallel: int) -> None:
         self.items = items
         self._handler = handler
+        self._parallel = parallel
+        self._needs_threads = parallel > 1 and not is_async(handler)
+        self._threads: dict[int, Future[object]] = {}
+        self._watches_blocking = parallel > 1
+        self._blocking_in_a_row = 0
         self._running: dict[int, tuple[Task, asyncio.Task[None]]] = {}
         self._draining = None if stop is None else asyncio.create_task(self._drain(stop))
 
@@ -272,10 +332,38 @@ class TaskPool(Pool):
 
     async def _call_handler(self, task: Task) -> object:
         try:
-            returned = self._handler(task.message)
-            return await returned if inspect.isawaitable(returned) else returned
+            return await (self._call_watched(task) if self._watches_blocking else self._call(task))
         finally:
             self._running.pop(task.id, None)
+            self._threads.pop(task.id, None)
+
+    async def _call(self, task: Task) -> object:
+        if self._needs_threads:
+            thread = self._threads[task.id] = start_in_thread(lambda: task.send_parts(self._handler(task.message)))
+            returned = await asyncio.wrap_future(thread)
+        else:
+            returned = self._handler(task.message)
+        if inspect.isawaitable(returned):
+            returned = await returned
+        return await task.send_async_parts(task.send_parts(returned))
+
+    async def _call_watched(self, task: Task) -> object:
+        """Calls the handler, and says once if it keeps the others from running. No thread can mend an `async def`."""
+        longest = 0.0
+
+        def note_step(seconds: float) -> None:
+            nonlocal longest
+            longest = max(longest, seconds)
+
+        try:
+            return await timed(self._call(task), note_step)
+        finally:
+            self._blocking_in_a_row = self._blocking_in_a_row + 1 if longest >= BLOCKING_MIN else 0
+            if self._watches_blocking and self._blocking_in_a_row >= BLOCKING_HANDLERS_MIN:
+                self._watches_blocking = False
+                found = "the handler of %r has blocked the event loop for %.1f s, so parallel=%d runs one at a time"
+                remedy = "make it a plain `def`, which runs in threads, or pass blocking calls to `asyncio.to_thread`"
+                log.error(f"{found}; {remedy}", task.message, longest, self._parallel)
 
     def running(self) -> list[Message]:
         return [task.message for task, _ in self._running.values()]
@@ -290,7 +378,8 @@ class TaskPool(Pool):
         task, running = self._running.pop(id)
         task.is_cancelled = True
         # A coroutine that is cancelled before its first step runs none of its code, and so cannot report its own end.
-        running.add_done_callback(lambda _: task.settle_cancelled())
+        # A thread cannot be cancelled, and keeps its job until it returns.
+        (self._threads.get(id) or running).add_done_callback(lambda _: task.settle_cancelled())
         running.cancel()
         return running
 

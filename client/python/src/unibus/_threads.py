@@ -112,8 +112,8 @@ class ThreadConnection(Connection):
     def answer(self) -> Answer:
         return ThreadAnswer()
 
-    def items(self, request: bytes, has_credit: bool = False) -> "ThreadItems":
-        return ThreadItems(self, request, has_credit)
+    def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> "ThreadItems":
+        return ThreadItems(self, request, body, has_credit)
 
     def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool:
         return ThreadPool(self.items(request), handler, stop)
@@ -126,7 +126,7 @@ class ThreadConnection(Connection):
 
     def check_callback(self, name: str, callback: object) -> None:
         super().check_callback(name, callback)
-        if inspect.iscoroutinefunction(callback):
+        if inspect.iscoroutinefunction(callback) or inspect.isasyncgenfunction(callback):
             raise TypeError(f"{name} is an `async def`; pass a plain function, or use unibus instead of unibus.sync")
 
     async def blocking(self, function: Callable[[], T]) -> T:
@@ -232,10 +232,10 @@ class Pending:
 
 
 class ThreadItems(Items):
-    def __init__(self, connection: Connection, request: bytes, has_credit: bool) -> None:
+    def __init__(self, connection: Connection, request: bytes, body: bytes, has_credit: bool) -> None:
         self._frames: queue.SimpleQueue[Frame] = queue.SimpleQueue()
         self._taking = threading.RLock()
-        super().__init__(connection, request, has_credit, self._frames.put)
+        super().__init__(connection, request, body, has_credit, self._frames.put)
 
     async def next(self, timeout: float | None = None) -> Item | None:
         """Returns the next item, or None at the end. Raises `Empty` after `timeout`."""
@@ -282,7 +282,7 @@ class ThreadPool(Pool):
 
     async def _call_handler(self, task: Task) -> object:
         try:
-            return self._handler(task.message)
+            return task.send_parts(self._handler(task.message))
         finally:
             # The task leaves before it is settled, so that the next one finds this thread free.
             del self._running[task.id]
@@ -292,9 +292,12 @@ class ThreadPool(Pool):
 
     def abandon(self, task: int) -> None:
         if late := self._running.get(task):
+            late.is_cancelled = True
             text = "the handler of %r has exceeded its timeout or lost its job, and its result will be ignored"
             warn("HANDLER_FAILED", text, late.message)
 
     async def close(self) -> None:
+        for task in self._running.copy().values():
+            task.is_cancelled = True
         for _ in range(self._threads):
             self._tasks.put(None)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, final
 
@@ -23,7 +23,7 @@ from ._entries import Change, Fence
 from ._monitor import ConnectionEvent, ConnectionState
 from ._requests import to_bytes
 from ._threads import Pending, ThreadConnection, complete
-from ._values import Body, Headers, Job, Message, Response
+from ._values import Body, Headers, Job, Message, Reply
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -36,6 +36,7 @@ __all__ = [
     "Consumer",
     "DeadLetters",
     "Lock",
+    "Parts",
     "Pending",
     "Room",
     "State",
@@ -118,6 +119,16 @@ def _forward(method: Callable[..., Awaitable[None]], self: _Wrapper[Any], **argu
 @final
 class Subscription(_Iterator[Message]):
     __doc__ = _bus.Subscription.__doc__
+
+
+@final
+class Parts(_Iterator[bytes]):
+    __doc__ = _bus.Parts.__doc__
+
+    @property
+    def reply(self) -> Reply | None:
+        """The whole reply with its headers, once the iteration has reached the end."""
+        return cast(_bus.Parts, self._inner).reply
 
 
 @final
@@ -232,7 +243,7 @@ class Room(_Wrapper[_bus.Room]):
 
     def serve(
         self,
-        handler: Callable[[Message], Body | Response | None],
+        handler: Callable[[Message], Generator[_bus.Part, None, _bus.Answer] | _bus.Answer],
         *,
         parallel: int = 1,
         timeout: float = 3600,
@@ -265,6 +276,7 @@ class Room(_Wrapper[_bus.Room]):
     messages = _returning(Subscription, _bus.Room.messages)
     consumer = _returning(Consumer, _bus.Room.consumer)
     call = _blocking(_bus.Room.call)
+    call_in_parts = _returning(Parts, _bus.Room.call_in_parts)
     put_file = _blocking(_bus.Room.put_file)
     get_file = _blocking(_bus.Room.get_file)
     state = _returning(State, _bus.Room.state)
