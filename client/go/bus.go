@@ -284,8 +284,8 @@ func ShareHistory() RoomOption { return func(o *roomOptions) { o.ShareHistory = 
 func Private() RoomOption { return func(o *roomOptions) { o.isPrivate = true } }
 
 // EnsureRoom returns a room, and creates it first if it does not exist. Without options the room is encrypted and
-// stored. The error is [ErrAlreadyExists] if the room exists with other options, or the user may not read it.
-// Without a limit of retention, any retention matches, and without [WorkQueue], so does a work queue.
+// stored. The error is [ErrAlreadyExists] if an existing room differs in its encryption or in an option that you pass,
+// or if the user may not read it. All other settings are left to the room's admins.
 //
 // With a root in the credentials, a new room gets the cluster's spare admin, and an existing one is checked as by
 // [Bus.Room]. Repeating a failed call completes it.
@@ -340,6 +340,10 @@ func (b *Bus) adopt(ctx context.Context, subject string, found *v1.Room, wanted 
 
 func (wanted roomPolicy) compare(subject string, policy *v1.RoomPolicy) error {
 	existing := roomPolicy{policy.GetEncrypt(), policy.GetPersist(), policy.GetSign(), policy.GetShareHistory()}
+	// No option names the default of a setting, so the room may have any value there.
+	wanted.Stored = wanted.Stored && existing.Stored
+	wanted.Signed = wanted.Signed || existing.Signed
+	wanted.ShareHistory = wanted.ShareHistory || existing.ShareHistory
 	if existing == wanted {
 		return nil
 	}

@@ -416,6 +416,7 @@ func TestAnotherPolicyIsRefusedWithAWorkingRemedy(t *testing.T) {
 
 	user{}.ctl("room", "update", subject, "--share-history", "true", "--yes")
 	ok(bus.EnsureRoom(ctx, subject, ShareHistory()))
+	ok(bus.EnsureRoom(ctx, subject))
 }
 
 func TestBadInputChangesNothing(t *testing.T) {

@@ -1,6 +1,7 @@
 package unibus
 
 import (
+	"cmp"
 	"time"
 
 	"unibus/internal/fault"
@@ -17,10 +18,12 @@ type retention struct {
 // RetainFor makes the room delete messages that are older than this, even unfinished jobs.
 func RetainFor(age time.Duration) RoomOption { return func(o *roomOptions) { o.retention.Age = age } }
 
-// RetainBytes makes the room delete its oldest messages beyond this size, even unfinished jobs.
+// RetainBytes makes the room delete its oldest messages beyond this size. A [WorkQueue] deletes nothing for it,
+// and makes its publishers wait.
 func RetainBytes(bytes int64) RoomOption { return func(o *roomOptions) { o.retention.Bytes = bytes } }
 
-// RetainMessages makes the room delete its oldest messages beyond this number, even unfinished jobs.
+// RetainMessages makes the room delete its oldest messages beyond this number. A [WorkQueue] deletes nothing
+// for it, and makes its publishers wait. A file counts as one message.
 func RetainMessages(count int64) RoomOption {
 	return func(o *roomOptions) { o.retention.Messages = count }
 }
@@ -51,7 +54,7 @@ func (o roomOptions) checkRetention(subject string) error {
 	return nil
 }
 
-// compareRetention fails if the options ask for a retention or a work queue that an existing room lacks.
+// compareRetention fails if the options ask for a limit or a work queue that an existing room lacks.
 func (o roomOptions) compareRetention(subject string, found *v1.Room) error {
 	limits := found.GetPolicy().GetRetention()
 	existing := retention{
@@ -59,12 +62,15 @@ func (o roomOptions) compareRetention(subject string, found *v1.Room) error {
 		Bytes:    int64(limits.GetMaxBytes()),
 		Messages: int64(limits.GetMaxMessages()),
 	}
-	wanted := o.retention
-	wanted.Age = wanted.Age.Truncate(time.Millisecond)
+	wanted := retention{
+		Age:      cmp.Or(o.retention.Age.Truncate(time.Millisecond), existing.Age),
+		Bytes:    cmp.Or(o.retention.Bytes, existing.Bytes),
+		Messages: cmp.Or(o.retention.Messages, existing.Messages),
+	}
 
 	var err *fault.Error
 	switch {
-	case wanted != retention{} && wanted != existing:
+	case wanted != existing:
 		const problem = "ensure room %s: the room exists with a different retention: found %+v, expected %+v"
 		err = fault.New(fault.AlreadyExists, problem, subject, existing, wanted)
 	case o.isWorkQueue && !found.GetUntilAcked():

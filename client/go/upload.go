@@ -136,9 +136,8 @@ func (u *upload) check(size uint64) error {
 	if u.policy.GetEncrypt() || u.policy.GetSign() {
 		bytes += protectionBytes
 	}
-	limits := u.policy.GetRetention()
 	isWithin := func(amount, limit uint64) bool { return limit == 0 || amount <= limit }
-	if !isWithin(entries, limits.GetMaxMessages()) || !isWithin(size, limits.GetMaxBytes()) {
+	if !isWithin(size, u.policy.GetRetention().GetMaxBytes()) {
 		return notKept(u.blob)
 	}
 	if isWithin(u.used+bytes, u.quota) {

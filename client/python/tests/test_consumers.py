@@ -134,8 +134,9 @@ def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowle
     assert bus.ensure_room(room.subject, retention=retention).subject == room.subject
     with raises("ALREADY_EXISTS", "is a work queue"):
         bus.ensure_room(room.subject, retention=retention, work_queue=False)
-    with raises("ALREADY_EXISTS"):
-        bus.ensure_room(room.subject, retention=unibus.Retention(age=3600))
+    assert bus.ensure_room(room.subject, retention=unibus.Retention(age=3600)).subject == room.subject
+    with raises("ALREADY_EXISTS", "--retain-age 60000ms"):
+        bus.ensure_room(room.subject, retention=unibus.Retention(age=60))
     with raises("INVALID", "retention.bytes"):
         bus.ensure_room(room.subject, retention=unibus.Retention(bytes=0))
     with pytest.raises(TypeError, match="unibus.Retention"):

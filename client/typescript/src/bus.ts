@@ -37,7 +37,10 @@ export interface HealthOptions extends Abortable {
   timeout?: number | undefined;
 }
 
-/** The limits beyond which a room deletes its oldest messages. A missing one means no limit. */
+/**
+ * The limits beyond which a room deletes its oldest messages. A missing one gives a new room no limit, and matches any.
+ * At its limit of `bytes` or `messages`, a work queue deletes nothing, and makes its publishers wait.
+ */
 export interface Retention {
   /** The age of a message, in milliseconds. */
   age?: number | undefined;
@@ -56,7 +59,7 @@ export interface EnsureRoomOptions extends Abortable {
   shareHistory?: boolean | undefined;
   /** Leaves out the cluster's spare admin, who could read the room. The default is false. */
   private?: boolean | undefined;
-  /** Limits what the room keeps. An existing room must have the same limits, or any if this is missing. */
+  /** Limits what the room keeps. An existing room must have the limits that are given. */
   retention?: Retention | undefined;
   /** Deletes each job that all consumers have finished. By default a new room does not, and an existing one may. */
   workQueue?: boolean | undefined;
@@ -208,10 +211,10 @@ export class Bus implements AsyncDisposable {
     return new Call(this.#engine, { step, request, happened: "none", signal, result: this.#toRoom }).result;
   }
 
-  /** Creates a room unless it exists, and refuses an existing room with another policy. */
+  /** Creates a room unless it exists, and refuses an existing one that differs in `encrypted` or a given option. */
   async ensureRoom(subject: string, options: EnsureRoomOptions = {}): Promise<Room> {
     known(options, "encrypted", "stored", "signed", "shareHistory", "private", "retention", "workQueue", "signal");
-    const { encrypted = true, stored = true, signed = false, shareHistory = false, signal } = options;
+    const { encrypted = true, stored, signed, shareHistory, signal } = options;
     const room = text("subject", subject);
     const retention = options.retention === undefined ? undefined : retentionLimits(options.retention);
     const policy = { encrypted, stored, signed, share_history: shareHistory, retention, work_queue: options.workQueue };

@@ -122,7 +122,8 @@ check("a program creates a work queue with retention and a limit of unacknowledg
   assert.deepEqual(info.policy.retention, limits);
   await bus.ensureRoom(room.subject, { retention });
   await assert.rejects(bus.ensureRoom(room.subject, { retention, workQueue: false }), { code: "ALREADY_EXISTS" });
-  await assert.rejects(bus.ensureRoom(room.subject, { retention: { age: 3_600_000 } }), { code: "ALREADY_EXISTS" });
+  await bus.ensureRoom(room.subject, { retention: { age: 3_600_000 } });
+  await assert.rejects(bus.ensureRoom(room.subject, { retention: { age: 60_000 } }), { code: "ALREADY_EXISTS" });
   await assert.rejects(bus.ensureRoom(room.subject, { retention: { bytes: 0 } }), /retention\.bytes/);
   await assert.rejects(bus.ensureRoom(room.subject, { retention: { size: 1 } as never }), /found "size"/);
 

@@ -105,14 +105,16 @@ class Bus(Resource):
         subject: str,
         *,
         encrypted: bool = True,
-        stored: bool = True,
-        signed: bool = False,
-        share_history: bool = False,
+        stored: bool | None = None,
+        signed: bool | None = None,
+        share_history: bool | None = None,
         private: bool = False,
         retention: Retention | None = None,
         work_queue: bool | None = None,
     ) -> Room:
-        """Creates a room unless it exists. An existing room must have this policy, and `retention` if it is given.
+        """Creates a room unless it exists. An existing room must match `encrypted` and the settings that you pass.
+
+        Unless you pass them, a new room is `stored`, is not `signed`, and has no limits of `retention`.
 
         A `private` room does not get the cluster's spare admin, who could read it. A `work_queue` deletes each job that
         all its consumers have finished. Without that option, a new room is none, and an existing one may be either.

@@ -78,7 +78,10 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retention:
-    """The limits beyond which a room deletes its oldest messages. None means no limit."""
+    """The limits beyond which a room deletes its oldest messages. None gives a new room no limit, and matches any.
+
+    At its limit of `bytes` or `messages`, a work queue deletes nothing, and makes its publishers wait.
+    """
 
     age: float | None = None
     """The age of a message, in seconds."""

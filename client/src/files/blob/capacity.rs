@@ -15,21 +15,18 @@ const FILE_MESSAGE_BYTES: u64 = 160;
 /// Upper bound on the bytes that encryption or a signature adds to the message that names a file.
 const ENCRYPTION_OVERHEAD_BYTES: u64 = 2 << 10;
 
-/// Returns whether a room's retention limits can hold all parts of a file of `size` bytes, together with the message
-/// that announces the file.
+/// Returns whether a room's retention limits can hold all parts of an untracked file of `size` bytes, together with the
+/// message that announces the file. Each such part counts as a message.
 pub(super) fn fits_retention(policy: RoomPolicy, name: &str, size: u64) -> bool {
-    is_within_retention(policy, stored_size(policy, name, size))
-}
-
-/// Returns false if a file of `size` bytes is certain to exceed a room's retention limits.
-pub(super) fn may_fit_retention(policy: RoomPolicy, size: u64) -> bool {
-    let (entries, _) = stored_size(policy, "", size);
-    is_within_retention(policy, (entries, size))
-}
-
-fn is_within_retention(policy: RoomPolicy, (entries, bytes): (u64, u64)) -> bool {
+    let (entries, bytes) = stored_size(policy, name, size);
     let limits = policy.retention.unwrap_or_default();
     !(1..entries).contains(&limits.max_messages) && !(1..bytes).contains(&limits.max_bytes)
+}
+
+/// Returns false if a file of `size` bytes whose upload the nodes track is certain to exceed a room's retention limits.
+/// Such a file counts as one message.
+pub(super) fn may_fit_retention(policy: RoomPolicy, size: u64) -> bool {
+    !(1..size).contains(&policy.retention.unwrap_or_default().max_bytes)
 }
 
 /// Fails if a file would take a room beyond its quota of `limit` bytes. The parts of an unfinished upload would
@@ -72,7 +69,7 @@ fn stored_size(policy: RoomPolicy, name: &str, size: u64) -> (u64, u64) {
 /// Describes the retention limits of a room for an error message, as in `1048576 bytes`.
 pub(super) fn describe_retention_limits(policy: RoomPolicy) -> String {
     let limits = policy.retention.unwrap_or_default();
-    let limits = [(limits.max_bytes, "bytes"), (limits.max_messages, "messages or parts of 256 KiB")];
+    let limits = [(limits.max_bytes, "bytes"), (limits.max_messages, "messages")];
     let set = limits.iter().filter(|(limit, _)| *limit > 0).map(|(limit, unit)| format!("{limit} {unit}"));
     set.collect::<Vec<_>>().join(" and ")
 }
