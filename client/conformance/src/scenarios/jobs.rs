@@ -62,7 +62,7 @@ pub async fn late_worker(sdk: &Sdk<'_>) -> Checked {
     warned_once(sdk, &[&room])?;
     warned_once(sdk, &["set aside"])?;
     consumer_has(sdk, &room, json!({ "set_aside": EARLIER_MESSAGES, "waiting": 0, "dead": 0 })).await?;
-    let backlog = joiner.call(json!({ "op": "backlog", "room": room, "consumer": "workers" })).await?;
+    let backlog = joiner.call(json!({ "op": "backlog", "filter": room, "consumer": "workers" })).await?;
     same("the backlog's jobs that are set aside", &backlog["set_aside"], EARLIER_MESSAGES)
 }
 
