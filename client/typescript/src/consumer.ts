@@ -29,7 +29,7 @@ export interface ConsumerOptions {
   unackedMax?: number | undefined;
   /** Limits the deliveries in each room for all workers together, such as `"10/s"`. `"none"` removes the limit. */
   rate?: string | undefined;
-  /** The user who owns a shared consumer. It is never created or changed, so it takes none of the settings above. */
+  /** Chooses among several consumers with one name. That one is never created or changed, so it takes no settings. */
   owner?: string | undefined;
 }
 
