@@ -125,7 +125,7 @@ func TestAnIDStoresAMessageOnce(t *testing.T) {
 func TestEarlierMessagesAreUnreadableUnlessShared(t *testing.T) {
 	ctx := limited(t)
 	bob := newUser("bob")
-	for expected, options := range map[string][]RoomOption{"KEY_PENDING later": {}, "earlier later": {ShareHistory()}} {
+	for expected, options := range map[string][]RoomOption{"NOT_SHARED later": {}, "earlier later": {ShareHistory()}} {
 		room := ok(connect(t).EnsureRoom(ctx, unique("late.r"), options...))
 		ok(room.Publish(ctx, []byte("earlier")))
 		done(room.AddMember(ctx, bob.name, RoleReader))

@@ -457,9 +457,14 @@ class Room:
         fields, _ = await self._connection.call(self._pinned("members"))
         return [Member(**member) for member in fields["members"]]
 
-    async def add_member(self, user: str, role: Role = "member") -> None:
-        """Adds a user, who also gets the room's history if the room shares it. Repeating the call completes it."""
-        await self._connection.call(self._pinned("add_member", user=user, role=role))
+    async def add_member(self, user: str, role: Role = "member") -> int:
+        """Adds a user, who also gets the room's history if the room shares it or is a work queue.
+
+        Returns the number of earlier messages that stay closed to a new member. An admin opens them with
+        `unibusctl room member share ROOM USER --all-history`. Repeating the call completes it, and returns 0.
+        """
+        fields, _ = await self._connection.call(self._pinned("add_member", user=user, role=role))
+        return int(fields["closed_messages"])
 
     async def remove_member(self, user: str) -> None:
         """Removes a user, who cannot read later messages."""

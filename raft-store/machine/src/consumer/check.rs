@@ -1,7 +1,7 @@
 //! The invariants of consumers.
 
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, UNACKED_MAX, WAITING_MAX};
-use unibus_proto::row::RoomRow;
+use unibus_proto::row::{RoomRow, UnackedRun};
 
 use super::cursor::{Cursor, FAILURE_REASONS_MAX};
 use super::unacked::end_sequence;
@@ -55,6 +55,13 @@ fn check_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor) -> Result<u
         let ascends = run.count > 0 && run.first_sequence >= at && end_sequence(run) <= row.next_sequence;
         ensure(ascends, || "its runs do not ascend to what was handed out".into())?;
         at = end_sequence(run);
+    }
+    let mut at = 0;
+    for range in &row.reopened {
+        let is_free = |run: &UnackedRun| end_sequence(run) <= range.start || range.end <= run.first_sequence;
+        let ascends = at <= range.start && range.start < range.end && range.end <= row.next_sequence;
+        ensure(ascends && unacked.runs().iter().all(is_free), || format!("reopened {range:?} is out of place"))?;
+        at = range.end;
     }
     // Retried dead letters come on top of the limits for leased and waiting entries.
     let is_within = unacked.leased_count() + unacked.waiting_slots() <= UNACKED_MAX + WAITING_MAX + DEAD_MAX

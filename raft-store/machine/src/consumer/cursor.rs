@@ -1,6 +1,7 @@
 //! The delivery rules of one consumer: which entries a fetch hands out next, and how a settlement changes them.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use unibus_proto::fields::invalid;
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
@@ -117,7 +118,8 @@ impl Cursor {
         let in_row = self.unacked.runs().iter().find(|run| !run.dead).map(|run| run.first_sequence);
         let revived = self.row.revived.map(|shelf| shelf.first_sequence);
         let in_overflow = self.row.overflow.map(|summary| summary.first_sequence);
-        [in_row, revived, in_overflow].into_iter().flatten().fold(self.row.next_sequence, u64::min)
+        let reopened = self.row.reopened.first().map(|range| range.start);
+        [in_row, revived, in_overflow, reopened].into_iter().flatten().fold(self.row.next_sequence, u64::min)
     }
 
     /// Counts the consumer's entries that wait for a delivery, in its main row and its overflow rows. A dead letter
@@ -253,11 +255,11 @@ impl Cursor {
     /// Hands out at most `left` entries: new ones, and entries in the main row that are due for redelivery.
     pub(super) fn hand_out_new_and_due(&mut self, mut left: u64, room: &RoomRow, keys: &EntryKeys) -> Vec<HandedOut> {
         let mut runs = Vec::new();
-        let first_new = self.row.next_sequence;
+        let new = self.new_entries(room);
         if self.serves_new_first() {
             left -= self.hand_out_new(left, room, keys, &mut runs);
         }
-        left = self.redeliver_due(left, first_new, &mut runs);
+        left = self.redeliver_due(left, new, &mut runs);
         self.hand_out_new(left, room, keys, &mut runs);
         runs.sort_by_key(|run| run.first_sequence);
         runs
@@ -291,6 +293,7 @@ impl Cursor {
     /// says whether the room has entries that were never delivered.
     pub(super) fn next_due_ms(&self, has_new: bool) -> u64 {
         let has_free_leases = self.free_lease_count() > 0;
+        let has_new = has_new || !self.row.reopened.is_empty();
         if has_new && has_free_leases && self.may_deliver_new() {
             return 0;
         }
@@ -313,11 +316,11 @@ impl Cursor {
 
     /// Redelivers at most `left` entries whose retry is due. Entries that have reached the delivery limit become dead
     /// letters instead. Returns `left` minus the number of entries that were redelivered.
-    fn redeliver_due(&mut self, mut left: u64, first_new: u64, out: &mut Vec<HandedOut>) -> u64 {
+    fn redeliver_due(&mut self, mut left: u64, new: Range<u64>, out: &mut Vec<HandedOut>) -> u64 {
         let mut due = in_order::redelivery_candidates(self.unacked.runs());
         due.retain(|run| run.due_ms <= self.now);
         // An entry that this fetch has just queued behind one in the overflow looks like the first of its key.
-        due.retain(|run| run.first_sequence < first_new || !self.keys_in_overflow.contains(&run.key));
+        due.retain(|run| !new.contains(&run.first_sequence) || !self.keys_in_overflow.contains(&run.key));
         for run in due {
             let was_lost =
                 (run.unconfirmed || self.is_held_by_fetch(&run)) && !mutants::is(mutants::LOST_DELIVERY_COUNTED);
@@ -348,28 +351,45 @@ impl Cursor {
         left
     }
 
+    /// Returns the entries that are next to be delivered as new. Reopened ones come before those at the position.
+    fn new_entries(&self, room: &RoomRow) -> Range<u64> {
+        match self.row.reopened.first() {
+            Some(range) => range.start..range.end,
+            None => self.row.next_sequence..room.next_sequence.min(self.new_entries_end),
+        }
+    }
+
+    /// Moves past the first `count` of the [new entries](Self::new_entries).
+    fn pass_new_entries(&mut self, count: u64) {
+        match self.row.reopened.first_mut() {
+            Some(range) if range.start + count < range.end => range.start += count,
+            Some(_) => _ = self.row.reopened.remove(0),
+            None => self.row.next_sequence += count,
+        }
+    }
+
     /// Hands out at most `left` entries that were never delivered, and returns their number.
     fn hand_out_new(&mut self, left: u64, room: &RoomRow, keys: &EntryKeys, out: &mut Vec<HandedOut>) -> u64 {
         if !self.may_deliver_new() {
             return 0;
         }
-        let first = self.row.next_sequence;
-        let there = room.next_sequence.min(self.new_entries_end).saturating_sub(first);
+        let Range { start: first, end } = self.new_entries(room);
+        let there = end.saturating_sub(first);
         if !self.row.key_header.is_empty() {
-            return self.hand_out_in_order(left.min(self.free_lease_count()), there, keys, out);
+            return self.hand_out_in_order(left.min(self.free_lease_count()), first..end, keys, out);
         }
         let count = left.min(self.free_lease_count()).min(there);
         if count > 0 {
-            self.row.next_sequence += count;
+            self.pass_new_entries(count);
             self.hand_out(first, count, 1, 0, out);
         }
         count
     }
 
     /// Delivers new entries for a consumer with an ordering key, and returns their number, which is at most `left`.
-    /// `there` is the number of available entries. An entry is queued instead if an earlier entry with the same key is
+    /// `new` are the available entries. An entry is queued instead if an earlier entry with the same key is
     /// unfinished. Stops at the first entry whose key is not in `keys`.
-    fn hand_out_in_order(&mut self, left: u64, there: u64, keys: &EntryKeys, out: &mut Vec<HandedOut>) -> u64 {
+    fn hand_out_in_order(&mut self, left: u64, new: Range<u64>, keys: &EntryKeys, out: &mut Vec<HandedOut>) -> u64 {
         if keys.header != self.row.key_header {
             return 0;
         }
@@ -378,11 +398,11 @@ impl Cursor {
         let mut count = 0;
         let mut may_wait = if self.has_overflow { u32::MAX } else { self.waiting_max - self.unacked.waiting_slots() };
         let due_ms = if self.has_dead_letter_rows { KEY_WAIT_DUE_MS } else { self.now };
-        for sequence in (self.row.next_sequence..).take(there as usize) {
+        for sequence in new {
             let Some(key) = in_order::ordering_key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else {
                 break;
             };
-            self.row.next_sequence += 1;
+            self.pass_new_entries(1);
             if key == 0 || taken.insert(key) || mutants::is(mutants::KEY_IGNORED) {
                 self.hand_out(sequence, 1, 1, key, out);
                 count += 1;

@@ -64,6 +64,7 @@ pub(super) fn remove_below_floor(step: &mut Step<'_>, id: &ConsumerId, cursor: &
         removed.push(cursor.row.next_sequence..room.floor);
         cursor.row.next_sequence = room.floor;
     }
+    removed.extend(super::set_aside::take_ranges(&mut cursor.row.reopened, 0..room.floor));
     cursor.row.set_aside.retain(|range| range.end > room.floor);
 
     for range in &removed {
@@ -191,7 +192,9 @@ pub(crate) fn remove_missed_jobs(
         let removed = remove_unleased_entries(step.rows, &id, &mut cursor, jobs, usize::MAX);
         let leased = cursor.unacked.runs().iter().map(sequences);
         let undelivered = cursor.row.next_sequence..u64::MAX;
-        let missed: u64 = removed.into_iter().chain(leased).chain([undelivered]).map(count_jobs_in).sum();
+        let reopened = cursor.row.reopened.iter().map(|range| range.start..range.end);
+        let missed: u64 =
+            removed.into_iter().chain(leased).chain(reopened).chain([undelivered]).map(count_jobs_in).sum();
         if missed > 0 {
             cursor.row.missed += missed;
             if !is_purge {

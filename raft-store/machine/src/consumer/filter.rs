@@ -426,9 +426,9 @@ fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRo
     let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
     // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.
     let takes_earlier = has_messages && (wants_earlier || room.until_acked);
-    // Jobs that the user can never decrypt would wait for ever, so they are skipped. Not so in a work queue, which
-    // would delete skipped jobs.
-    let is_sealed = !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
+    // From level 15 on, jobs that the user cannot decrypt are set aside, where an operator sees them.
+    let skips_closed = step.group.feature_level < crate::level::REOPENED_JOBS_LEVEL && !room.until_acked;
+    let is_sealed = skips_closed && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
     let mut row = ConsumerRow {
         settings: filter.settings,

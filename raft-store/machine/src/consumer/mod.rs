@@ -49,6 +49,7 @@ use unibus_trust::{mutants, room_closed_error};
 pub(crate) use self::check::check_invariants;
 use self::cursor::Cursor;
 pub(crate) use self::due::wake_idle_consumers;
+pub(crate) use self::set_aside::reopen_jobs;
 use self::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
 pub(crate) use self::succession::hand_over_consumer;
 pub(crate) use self::work_queue::delete_finished_jobs;
@@ -243,6 +244,10 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
         // Moving backwards undoes an earlier skip.
         row.skipped_to = row.skipped_to.min(next_sequence);
         set_aside::truncate_ranges(&mut row.set_aside, next_sequence);
+        set_aside::truncate_ranges(&mut row.reopened, next_sequence);
+        if put.clears {
+            set_aside::give_up_range(step, (id.room, &room), &mut row, 0..next_sequence, put.keeps_skipped);
+        }
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::record_skipped_entries(step.rows, (id.room, &room), &mut row, skipped);
@@ -349,6 +354,12 @@ pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<C
         set_aside::make_declined_jobs_due(step.rows, &id, &mut cursor, from)?;
     }
     cursor.row.next_sequence = spans::first_stored_from(step.rows, (id.room, &room), cursor.row.next_sequence);
+    while let Some(start) = cursor.row.reopened.first().map(|range| range.start) {
+        let stored = spans::first_stored_from(step.rows, (id.room, &room), start);
+        if set_aside::take_ranges(&mut cursor.row.reopened, 0..stored).is_empty() {
+            break;
+        }
+    }
     cursor.new_entries_end = dead::skip_dead_letters(step.rows, &id, &mut cursor.row);
 
     let mut runs = cursor.repeat_fetch();
@@ -407,6 +418,9 @@ pub(crate) fn settle_jobs(step: &mut Step<'_>, ack: &ConsumerAck) -> Result<Comm
     reasons.iter().for_each(|reason| cursor.record_failure(reason));
     settlements.iter().for_each(|settlement| dead::settle_dead_letters(step.rows, &id, &mut cursor.row, settlement));
     reasons.iter().for_each(|reason| dead::record_late_reason(step.rows, &id, &cursor, reason));
+    for range in settlements.iter().filter(|it| it.outcome() == Outcome::Ack).map(settled_range) {
+        set_aside::give_up_range(step, (id.room, &room), &mut cursor.row, range, ack.keeps_skipped);
+    }
     ack.set_aside.iter().for_each(|range| set_aside::set_range_aside(step, &id, &mut cursor, &room, range));
     set_aside::record_declined_jobs(&mut cursor, settlements, ack.member_since);
     if step.has_jobs_level() {
@@ -469,7 +483,9 @@ pub(crate) fn delete_for_removed_room(rows: &mut dyn Rows, room: RoomId, budget:
 
 /// Returns the first sequence that a consumer still needs. Dead letters count as needed, because they can be retried.
 fn first_needed_sequence(row: &ConsumerRow) -> u64 {
-    row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence).min(first_sequence_outside_main_row(row))
+    let reopened = row.reopened.first().map_or(u64::MAX, |range| range.start);
+    let pending = row.unacked.first().map_or(row.next_sequence, |run| run.first_sequence);
+    pending.min(reopened).min(first_sequence_outside_main_row(row))
 }
 
 /// Returns the lowest sequence among a consumer's dead letters and overflow rows, or `u64::MAX` if it has none.

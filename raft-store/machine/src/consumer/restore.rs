@@ -189,6 +189,8 @@ fn list_unfinished_jobs(rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) -> 
             reason: letter.reason,
         }));
     }
+    let reopened = row.reopened.iter().flat_map(|range| range.start..range.end);
+    jobs.extend(reopened.map(|sequence| SavedJob { sequence, ..SavedJob::default() }));
     jobs.sort_by_key(|job| job.sequence);
     Ok(jobs)
 }

@@ -165,6 +165,7 @@ impl KeptEntries {
 
     fn add_unfinished_jobs(&mut self, rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) {
         self.ranges.extend(row.unacked.iter().map(sequences));
+        self.ranges.extend(row.reopened.iter().map(|range| range.start..range.end));
         for (shelf, summary) in [(DeadLetterShelf::Dead, row.dead), (DeadLetterShelf::Revived, row.revived)] {
             let letters = shelf.find(rows, (id, summary), self.window.clone(), self.limit);
             self.add_sequences(letters.into_iter().map(|(sequence, _)| sequence));

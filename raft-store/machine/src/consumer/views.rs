@@ -51,7 +51,7 @@ pub(super) fn describe_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: Cursor
         retry_at_ms: next_retry.map_or(0, |(_, due_ms)| due_ms.max(row.created_ms)),
         rate: row.rate,
         throttled: row.rate.is_some() && !row.paused && has_due_jobs(rows, id, &cursor, &room),
-        set_aside: set_aside::count_set_aside_jobs(rows, (id.room, &room), &row),
+        set_aside: set_aside::count_jobs(rows, (id.room, &room), &row.set_aside),
         missed_ms: row.missed_ms,
         paused: cursor.row.paused,
         key_header: cursor.row.key_header,
@@ -67,7 +67,7 @@ fn has_due_jobs(rows: &dyn Rows, id: &ConsumerId, cursor: &Cursor, room: &RoomRo
     cursor.next_due_ms(has_new) <= cursor.now
 }
 
-/// Returns a consumer's backlog: the number of jobs at or after its position, without dead letters.
+/// Returns a consumer's backlog: the number of jobs that are reopened, or at or after its position, without dead letters.
 fn count_undelivered_jobs(rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) -> u64 {
     let room: RoomRow = rows::get(rows, &Key::Room(id.room)).unwrap_or_default();
     let from = row.next_sequence.max(room.floor);
@@ -79,7 +79,8 @@ fn count_undelivered_jobs(rows: &dyn Rows, id: &ConsumerId, row: &ConsumerRow) -
     let all =
         if ahead.len() < DEAD_MAX as usize { ahead.len() } else { dead::shelf_row_count(row.dead) as usize - behind() };
     let dead = all - expired;
-    backlog::count_jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64)
+    let reopened = set_aside::count_jobs(rows, (id.room, &room), &row.reopened);
+    backlog::count_jobs_from(rows, (id.room, &room), from).saturating_sub(dead as u64) + reopened
 }
 
 impl Machine {
@@ -196,6 +197,8 @@ impl Machine {
             }
         } else if !DeadLetterShelf::Revived.find(self.rows(), (&id, row.revived), only, 1).is_empty() {
             State::Waiting
+        } else if row.reopened.iter().any(|range| (range.start..range.end).contains(&sequence)) {
+            State::New
         } else if sequence < row.next_sequence {
             answer.set_aside = row.set_aside.iter().any(|range| (range.start..range.end).contains(&sequence));
             State::Done
@@ -211,7 +214,8 @@ impl Machine {
     /// not reached. Returns `None` if the consumer has no ordering key. Call it only on a shard.
     pub fn consumer_order(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<(String, u64)> {
         let (_, row) = self.consumer_row(room, user, name)?;
-        let next = spans::first_stored_from(self.rows(), (room, &self.room(room)?), row.next_sequence);
+        let next = row.reopened.first().map_or(row.next_sequence, |range| range.start);
+        let next = spans::first_stored_from(self.rows(), (room, &self.room(room)?), next);
         (!row.key_header.is_empty()).then_some((row.key_header, next))
     }
 

@@ -65,6 +65,19 @@ pub(super) fn record_skipped_entries(
     row.skipped_to = kept.end;
 }
 
+/// Records that the entries in the ascending `ranges` no longer count as skipped by a consumer.
+pub(super) fn forget_skipped_entries(
+    rows: &dyn Rows,
+    room: (RoomId, &RoomRow),
+    row: &mut ConsumerRow,
+    ranges: &[Range<u64>],
+) {
+    let skipped = std::mem::take(&mut row.skipped_from)..std::mem::take(&mut row.skipped_to);
+    for part in super::set_aside::complement(skipped, ranges) {
+        record_skipped_entries(rows, room, row, part);
+    }
+}
+
 /// Returns the first sequence that a consumer has not finished or has merely skipped. Skips that lie entirely below
 /// `floor` are ignored.
 fn first_unfinished_or_skipped(row: &ConsumerRow, floor: u64) -> u64 {

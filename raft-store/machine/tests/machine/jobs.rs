@@ -1,18 +1,19 @@
 //! No job holds up the others: not one that waits, one that was deleted, or one that no worker can read.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use proptest::prelude::*;
 use unibus_machine::Limits;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{
-    ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRemove, EntryKeys, MessageErase, PublishGroup, RoomPurge,
+    ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRemove, EntryKeys, MessageErase, PublishGroup, RoomPurge, WrapsAdd,
 };
 use unibus_proto::v1::explain_delivery_response::State;
 use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{
-    ConsumerSettings, ExplainDeliveryResponse, Rate, RoomPolicy, RoomRetention, RoomRole, RosterOp, SequenceRange,
-    Settlement,
+    ConsumerSettings, DeviceName, ExplainDeliveryResponse, Rate, RoomPolicy, RoomRetention, RoomRole, RosterOp,
+    SequenceRange, Settlement,
 };
 
 use crate::common::{Log, Person, copy_of, publish, room_id};
@@ -68,7 +69,8 @@ impl Queue {
             if ready_ms(&self.log) > self.log.at_ms {
                 return Vec::new();
             }
-            let first_sequence = consumer(&self.log).next_sequence;
+            let order = self.log.machine.consumer_order(room_id(ROOM), &self.alice.handle, &"work".parse().unwrap());
+            let (_, first_sequence) = order.unwrap();
             let hashes = self.keys.iter().skip(first_sequence as usize).take(256).copied().collect();
             let keys = Some(EntryKeys { header: "host".into(), first_sequence, hashes });
             let fetch = ConsumerFetch { consumer: which("alice", "work"), count_max, keys, ..Default::default() };
@@ -105,6 +107,27 @@ impl Queue {
             (!jobs.is_empty()).then_some(jobs)
         };
         std::iter::from_fn(batch).flatten().collect()
+    }
+
+    /// Reports that `job` cannot be read, and that the node has found all of `range` to be outside the membership.
+    fn set_aside(&mut self, job: u64, Range { start, end }: Range<u64>) {
+        let set_aside = vec![SequenceRange { start, end }];
+        self.report(&[job], Outcome::Release, 30_000, ConsumerAck { set_aside, ..Default::default() });
+    }
+
+    fn give_all_history(&mut self) {
+        self.log.answer(Command::WrapsAdd(WrapsAdd {
+            room_id: room_id(ROOM).to_bytes(),
+            giver: Some(DeviceName { user: "alice".into(), device_id: vec![1; 16].into() }),
+            wraps: Vec::new(),
+            all_history_for: "alice".into(),
+        }));
+    }
+
+    /// Returns the numbers of jobs that are undelivered and set aside.
+    fn backlog(&self) -> (u64, u64) {
+        let consumer = consumer(&self.log);
+        (consumer.undelivered, consumer.set_aside)
     }
 
     fn purge(&mut self, before_sequence: u64) {
@@ -271,6 +294,92 @@ fn jobs_that_are_set_aside_free_their_key_and_return_with_a_reset() {
     queue.put(ConsumerPut { next_sequence: 1_000, moves: true, clears: true, ..Default::default() });
     assert_eq!(consumer(&queue.log).set_aside, 999);
     assert_eq!(queue.fetch(9), [1_000]);
+}
+
+#[test]
+fn jobs_that_were_set_aside_run_in_order_once_their_keys_are_given() {
+    let mut queue = Queue::with_jobs(&[7; 2_000]);
+    assert_eq!(queue.fetch(9), [1]);
+    queue.set_aside(1, 0..1_999);
+    assert_eq!(queue.fetch(9), [1_999]);
+    queue.settle(&[1_999], Outcome::Ack);
+    assert_eq!(queue.backlog(), (0, 1_998));
+
+    queue.give_all_history();
+
+    assert_eq!(queue.backlog(), (1_998, 0));
+    let mut done = queue.work(Outcome::Ack);
+    done.retain(|job| *job != 2_000);
+    assert_eq!(done, (1..1_999).collect::<Vec<_>>());
+    assert_eq!(queue.backlog(), (0, 0));
+    assert_eq!(consumer(&queue.log).acked_to, 2_001);
+}
+
+#[test]
+fn finished_jobs_and_dead_letters_between_those_set_aside_are_not_repeated() {
+    let mut queue = Queue::with_jobs(&[0; 6]);
+    assert_eq!(queue.fetch(4), [1, 2, 3, 4]);
+    queue.settle(&[2], Outcome::Ack);
+    queue.settle(&[3], Outcome::Term);
+    queue.set_aside(1, 0..6);
+    assert_eq!(queue.work(Outcome::Ack), [6]);
+    assert_eq!(queue.backlog(), (0, 3));
+
+    queue.give_all_history();
+
+    assert_eq!(queue.work(Outcome::Ack), [1, 4, 5]);
+    assert_eq!(consumer(&queue.log).dead, 1);
+}
+
+#[test]
+fn a_failure_from_before_the_keys_came_sets_nothing_aside() {
+    let mut queue = Queue::with_jobs(&[0; 2]);
+    assert_eq!(queue.fetch(1), [1]);
+    queue.give_all_history();
+
+    queue.set_aside(1, 0..3);
+
+    assert_eq!(queue.backlog(), (1, 0));
+    queue.log.pass(30_000);
+    assert_eq!(queue.work(Outcome::Ack), [1, 2]);
+}
+
+#[test]
+fn a_skip_gives_up_jobs_that_were_set_aside_and_a_purge_counts_reopened_ones_as_missed() {
+    let mut queue = Queue::with_jobs(&[0; 6]);
+    assert_eq!(queue.fetch(1), [1]);
+    queue.set_aside(1, 0..7);
+
+    queue.settle(&[1, 2], Outcome::Ack);
+    assert_eq!(queue.backlog(), (0, 4));
+    queue.give_all_history();
+    queue.purge(5);
+
+    assert_eq!(queue.work(Outcome::Ack), [5, 6]);
+    assert_eq!(consumer(&queue.log).missed, 2);
+}
+
+#[test]
+fn a_work_queue_keeps_reopened_jobs_until_they_are_finished() {
+    let mut queue = Queue::with_jobs(&[0; 3]);
+    queue.log.roster(&queue.alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        event.policy = Some(RoomPolicy { persist: true, ..Default::default() });
+        event.until_acked = Some(true);
+    });
+    queue.keys.push(0);
+    assert_eq!(queue.fetch(1), [1]);
+    queue.set_aside(1, 0..3);
+    queue.work(Outcome::Ack);
+    let next_job = |queue: &mut Queue| {
+        queue.log.pass(HOUR_MS);
+        queue.log.machine.next_job(room_id(ROOM), 0)
+    };
+
+    queue.give_all_history();
+    assert_eq!(next_job(&mut queue), Some(1));
+    assert_eq!(queue.work(Outcome::Ack), [1, 2]);
+    assert_eq!(next_job(&mut queue), None);
 }
 
 #[test]

@@ -217,8 +217,14 @@ impl<E: Env> Service<E> {
         if closes {
             self.remove_room_from_directory(room, shard).await?;
         }
+        let closed_messages = match document.op() {
+            RosterOp::Add => {
+                self.shards().group(shard)?.view(|machine| machine.closed_messages(room, &document.subject_user))
+            }
+            _ => 0,
+        };
         let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe_room(&permit));
-        Ok(AppendRosterResponse { sequence, room, closed_messages: 0 })
+        Ok(AppendRosterResponse { sequence, room, closed_messages })
     }
 
     /// Verifies a signed change of a room's members or settings before it is proposed, so that an invalid one costs no

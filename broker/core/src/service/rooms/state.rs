@@ -238,7 +238,8 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(shard)?;
         let mut keyrings = Vec::new();
         let mut audience = None;
-        let shares_history = row.policy.is_some_and(|policy| policy.share_history);
+        let shares_history =
+            row.policy.is_some_and(|policy| policy.share_history) || unibus_trust::shares_waiting_jobs(&row);
 
         while keyrings.is_empty() && replica.view(|machine| machine.has_state(room)) {
             let ids = replica.view(|machine| machine.keyring_ids(room, after, PAGE_DEFAULT as usize));

@@ -81,13 +81,15 @@ impl<E: Env> Service<E> {
         self.mark_suspended_schedules(permit.shard, room, &mut schedules).await;
         schedules.sort_by_key(|entry| entry.suspended.is_empty());
         let admins = replica.view(|machine| machine.working_admins(room));
+        let has_closed_history = member.as_ref().is_some_and(|member| member.all_history_ms > 0)
+            && replica.view(|machine| machine.closed_messages(room, user.as_str())) > 0;
         Ok(Some(Dependency {
             subject: permit.row.subject.clone(),
             role: member.as_ref().map_or(0, |member| member.role),
             has_earlier_key: member.is_some_and(|member| member.key_fingerprint != key[..]),
             is_encrypted: permit.row.policy.is_some_and(|policy| policy.encrypt),
             other_admins: admins.iter().filter(|admin| *admin != user).map(Handle::to_string).collect(),
-            has_closed_history: false,
+            has_closed_history,
             schedules: schedules.len() as u64,
             suspended: schedules.iter().filter(|entry| !entry.suspended.is_empty()).count() as u64,
             schedule_names: schedules.into_iter().take(SCHEDULE_NAMES_MAX).map(|entry| entry.name).collect(),

@@ -12,7 +12,7 @@ use unibus_proto::log::InviteeSet;
 use unibus_proto::row::{KeyringRow, MemberRow, RoomRow};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{Reject, RoomInvitation, RoomInvitationProof};
-use unibus_trust::{has_author_lapsed, open_invitation, uses_keyrings, verify_open_invitation};
+use unibus_trust::{has_author_lapsed, open_invitation, shares_waiting_jobs, uses_keyrings, verify_open_invitation};
 
 use super::entries::entitling_joins_end;
 use crate::apply::Machine;
@@ -145,9 +145,10 @@ pub(crate) fn settle_joined_invitee(
         return rows::delete(step.rows, &place);
     }
 
+    let gets_all = step.group.feature_level >= crate::level::REOPENED_JOBS_LEVEL && shares_waiting_jobs(room);
     let is_needed = |rows: &dyn Rows, keyring: [u8; 32]| {
         let is_taken = device.is_some_and(|device| rows::exists(rows, &Key::Wrap(id, keyring, device, device)));
-        !is_taken && is_due(rows, (id, room), keyring, member.since_sequence)
+        !is_taken && (gets_all || is_due(rows, (id, room), keyring, member.since_sequence))
     };
     let (deleted, kept) = delete_wraps(step, id, reader_of(&proof), is_needed);
     if kept == 0 {

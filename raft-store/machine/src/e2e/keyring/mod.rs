@@ -23,15 +23,16 @@ use unibus_proto::signed::sha256;
 use unibus_proto::state::SCHEDULE_KEYRING_MARK;
 use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Wrap};
 use unibus_trust::room_closed_error;
-use unibus_trust::{VerifiedKeyring, mutants, uses_keyrings, verify_keyring};
+use unibus_trust::{VerifiedKeyring, mutants, shares_waiting_jobs, uses_keyrings, verify_keyring};
 
 pub(crate) use check::check_invariants;
 pub(crate) use collect::{delete_keyring_if_unused, delete_ticket_if_unused};
 pub(crate) use uses::KeyringUseCache;
 
+use crate::consumer;
 use crate::e2e::keys;
 use crate::key::Key;
-use crate::level::{KEYRING_QUOTAS_LEVEL, STATE_LEVEL};
+use crate::level::{KEYRING_QUOTAS_LEVEL, REOPENED_JOBS_LEVEL, STATE_LEVEL};
 use crate::room::access::{self, RoomAccess};
 use crate::room::closing;
 use crate::rows::{self, Rows};
@@ -167,12 +168,26 @@ fn charge_new_keyring(step: &Step<'_>, writer: &mut WriterRow, keyring: &Verifie
 pub(crate) fn add_wraps(step: &mut Step<'_>, add: WrapsAdd) -> Result<CommandReply, Reject> {
     let room = RoomId::from_bytes(&add.room_id).map_err(invalid)?;
     let (user, giver) = keys::parse_device(add.giver.as_ref())?;
-    let (row, _) = authorize_room(step.rows, room, &user, false)?;
+    let (row, access) = authorize_room(step.rows, room, &user, false)?;
     let mut wraps = parse_wraps(add.wraps)?;
     wraps.retain(|wrap| rows::exists(step.rows, &Key::Keyring(room, wrap.keyring)));
     store_wraps(step, room, giver, wraps);
     invitees::settle_joined_invitee(step, (room, &row), &user, Some(giver));
+    if step.group.feature_level >= REOPENED_JOBS_LEVEL && (access.manage || shares_waiting_jobs(&row)) {
+        record_all_history(step, (room, &row), &add.all_history_for);
+    }
     Ok(done())
+}
+
+/// Records that `user` was given all keyrings of a room, and reopens the jobs that the user's consumers have set aside.
+/// Does nothing if `user` is no member.
+fn record_all_history(step: &mut Step<'_>, (id, room): (RoomId, &RoomRow), user: &str) {
+    let Ok(user) = user.parse::<Handle>() else { return };
+    let place = Key::Member(id, user.as_str());
+    let Some(member) = rows::get::<MemberRow>(step.rows, &place) else { return };
+    let all_history_ms = step.now().max(1);
+    rows::put(step.rows, &place, &MemberRow { all_history_ms, ..member });
+    consumer::reopen_jobs(step, (id, room), user.as_str());
 }
 
 /// A wrap (a keyring's secret, encrypted for one device) whose fields have been validated.
