@@ -72,6 +72,7 @@ fn every_kind_of_command() {
             Command::ClusterFound(_) => "cluster-found",
             Command::SparesSet(_) => "spares-set",
             Command::NodeHeal(_) => "node-heal",
+            Command::RoomRestore(_) => "room-restore",
             Command::ConsumerRestore(_) => "consumer-restore",
             Command::NodeRemove(_) => "node-remove",
             Command::NodeGone(_) => "node-gone",
@@ -116,7 +117,7 @@ fn every_kind_of_command() {
             &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
         );
     }
-    assert_eq!(ex::commands().len(), 70, "one of each kind");
+    assert_eq!(ex::commands().len(), 71, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }

@@ -205,9 +205,12 @@ type OutgoingMessage struct {
 	ReplyTo *Position `protobuf:"bytes,8,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
 	// For a part of a blob, or the message that names it: the upload to which it belongs. Not set: the parts are ordinary
 	// entries, which work queues refuse (INVALID). The field is not stored. Set it only if Room.feature_level is 14 or more.
-	Upload        *Upload `protobuf:"bytes,9,opt,name=upload,proto3" json:"upload,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Upload *Upload `protobuf:"bytes,9,opt,name=upload,proto3" json:"upload,omitempty"`
+	// For an entry that is copied from a backup (see RestoreRoom): its sequence in the original room. Only the producer of
+	// an incomplete copy may set it (INVALID), in ascending order.
+	OriginalSequence uint64 `protobuf:"varint,12,opt,name=original_sequence,json=originalSequence,proto3" json:"original_sequence,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *OutgoingMessage) Reset() {
@@ -280,6 +283,13 @@ func (x *OutgoingMessage) GetUpload() *Upload {
 		return x.Upload
 	}
 	return nil
+}
+
+func (x *OutgoingMessage) GetOriginalSequence() uint64 {
+	if x != nil {
+		return x.OriginalSequence
+	}
+	return 0
 }
 
 // The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
@@ -2041,7 +2051,9 @@ type StoredMessage struct {
 	// Clear headers.
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The body.
-	Body          []byte `protobuf:"bytes,6,opt,name=body,proto3" json:"body,omitempty"`
+	Body []byte `protobuf:"bytes,6,opt,name=body,proto3" json:"body,omitempty"`
+	// Set if the entry was copied from a backup (see RestoreRoom). The fields above describe the copy.
+	Original      *Original `protobuf:"bytes,7,opt,name=original,proto3" json:"original,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2118,6 +2130,70 @@ func (x *StoredMessage) GetBody() []byte {
 	return nil
 }
 
+func (x *StoredMessage) GetOriginal() *Original {
+	if x != nil {
+		return x.Original
+	}
+	return nil
+}
+
+// The entry of a backup from which an entry was copied.
+type Original struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its sequence in the original room.
+	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
+	// True if an admin of the cluster has made the copy, and vouches that the last header `unibus-restored-user` names the
+	// original sender. In an encrypted or signed room, believe that only if the message verifies as one of a room admin.
+	// Show who has vouched for it.
+	RestoresSender bool `protobuf:"varint,2,opt,name=restores_sender,json=restoresSender,proto3" json:"restores_sender,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Original) Reset() {
+	*x = Original{}
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Original) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Original) ProtoMessage() {}
+
+func (x *Original) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Original.ProtoReflect.Descriptor instead.
+func (*Original) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *Original) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
+func (x *Original) GetRestoresSender() bool {
+	if x != nil {
+		return x.RestoresSender
+	}
+	return false
+}
+
 // A sequence, with the room and the history (see RestoreService) that give it its meaning. As text, it is
 // ROOM_ID-HISTORY-SEQUENCE, with the id in hexadecimal and the numbers in decimal.
 type Position struct {
@@ -2136,7 +2212,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2224,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2237,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Position) GetRoomId() []byte {
@@ -2201,7 +2277,7 @@ type RoomPosition struct {
 
 func (x *RoomPosition) Reset() {
 	*x = RoomPosition{}
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2289,7 @@ func (x *RoomPosition) String() string {
 func (*RoomPosition) ProtoMessage() {}
 
 func (x *RoomPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2302,7 @@ func (x *RoomPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomPosition.ProtoReflect.Descriptor instead.
 func (*RoomPosition) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RoomPosition) GetRoomId() []byte {
@@ -2268,7 +2344,7 @@ type StartFrom struct {
 
 func (x *StartFrom) Reset() {
 	*x = StartFrom{}
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2280,7 +2356,7 @@ func (x *StartFrom) String() string {
 func (*StartFrom) ProtoMessage() {}
 
 func (x *StartFrom) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2293,7 +2369,7 @@ func (x *StartFrom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartFrom.ProtoReflect.Descriptor instead.
 func (*StartFrom) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StartFrom) GetFrom() isStartFrom_From {
@@ -2380,7 +2456,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2392,7 +2468,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2405,7 +2481,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
 }
 
 // Starts at the lowest sequence that can be read.
@@ -2417,7 +2493,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2429,7 +2505,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2442,7 +2518,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
 }
 
 // Opens a subscription.
@@ -2494,7 +2570,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2506,7 +2582,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2519,7 +2595,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *SubscribeRequest) GetFilter() string {
@@ -2619,7 +2695,7 @@ type SubscriptionOrigin struct {
 
 func (x *SubscriptionOrigin) Reset() {
 	*x = SubscriptionOrigin{}
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2707,7 @@ func (x *SubscriptionOrigin) String() string {
 func (*SubscriptionOrigin) ProtoMessage() {}
 
 func (x *SubscriptionOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2720,7 @@ func (x *SubscriptionOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionOrigin.ProtoReflect.Descriptor instead.
 func (*SubscriptionOrigin) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SubscriptionOrigin) GetStart() *StartFrom {
@@ -2675,7 +2751,7 @@ type RequestSelector struct {
 
 func (x *RequestSelector) Reset() {
 	*x = RequestSelector{}
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +2763,7 @@ func (x *RequestSelector) String() string {
 func (*RequestSelector) ProtoMessage() {}
 
 func (x *RequestSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +2776,7 @@ func (x *RequestSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestSelector.ProtoReflect.Descriptor instead.
 func (*RequestSelector) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RequestSelector) GetRequester() []byte {
@@ -2728,7 +2804,7 @@ type FindReplierRequest struct {
 
 func (x *FindReplierRequest) Reset() {
 	*x = FindReplierRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2740,7 +2816,7 @@ func (x *FindReplierRequest) String() string {
 func (*FindReplierRequest) ProtoMessage() {}
 
 func (x *FindReplierRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2753,7 +2829,7 @@ func (x *FindReplierRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindReplierRequest.ProtoReflect.Descriptor instead.
 func (*FindReplierRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *FindReplierRequest) GetRoom() *RoomRef {
@@ -2775,7 +2851,7 @@ type FindReplierResponse struct {
 
 func (x *FindReplierResponse) Reset() {
 	*x = FindReplierResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2863,7 @@ func (x *FindReplierResponse) String() string {
 func (*FindReplierResponse) ProtoMessage() {}
 
 func (x *FindReplierResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,7 +2876,7 @@ func (x *FindReplierResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindReplierResponse.ProtoReflect.Descriptor instead.
 func (*FindReplierResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *FindReplierResponse) GetIsServed() bool {
@@ -2828,7 +2904,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2840,7 +2916,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2853,7 +2929,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -2950,7 +3026,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2962,7 +3038,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2975,7 +3051,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -3010,7 +3086,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3022,7 +3098,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3035,7 +3111,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -3062,7 +3138,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3074,7 +3150,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3087,7 +3163,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -3124,7 +3200,7 @@ type Opening struct {
 
 func (x *Opening) Reset() {
 	*x = Opening{}
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3136,7 +3212,7 @@ func (x *Opening) String() string {
 func (*Opening) ProtoMessage() {}
 
 func (x *Opening) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3149,7 +3225,7 @@ func (x *Opening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opening.ProtoReflect.Descriptor instead.
 func (*Opening) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Opening) GetOrigin() *SubscriptionOrigin {
@@ -3183,7 +3259,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3195,7 +3271,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3208,7 +3284,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -3250,7 +3326,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3262,7 +3338,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3275,7 +3351,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -3332,7 +3408,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3344,7 +3420,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3357,7 +3433,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -3453,7 +3529,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[40]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3465,7 +3541,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[40]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3478,7 +3554,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{40}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -3540,7 +3616,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[41]
+	mi := &file_unibus_v1_message_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3552,7 +3628,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[41]
+	mi := &file_unibus_v1_message_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3565,7 +3641,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{41}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -3603,14 +3679,15 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x17unibus/v1/message.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\xe7\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\x94\x02\n" +
 	"\x0fOutgoingMessage\x12+\n" +
 	"\aheaders\x18\x01 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\x12\x12\n" +
 	"\x04part\x18\x03 \x01(\bR\x04part\x12$\n" +
 	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12.\n" +
 	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\x12)\n" +
-	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\"L\n" +
+	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\x12+\n" +
+	"\x11original_sequence\x18\f \x01(\x04R\x10originalSequence\"L\n" +
 	"\x06Upload\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
 	"\x05parts\x18\x02 \x01(\x04R\x05parts\x12\x1c\n" +
@@ -3752,7 +3829,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\amessage\x18\x03 \x01(\v2\x18.unibus.v1.StoredMessageH\x00R\amessage\x120\n" +
 	"\x06roster\x18\x04 \x01(\v2\x16.unibus.v1.RosterEntryH\x00R\x06roster\x12.\n" +
 	"\x04part\x18\x05 \x01(\v2\x18.unibus.v1.StoredMessageH\x00R\x04partB\a\n" +
-	"\x05entryJ\x04\b\x06\x10\a\"\xba\x01\n" +
+	"\x05entryJ\x04\b\x06\x10\a\"\xeb\x01\n" +
 	"\rStoredMessage\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +
 	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\x12\x1f\n" +
@@ -3760,7 +3837,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"producerId\x12\x16\n" +
 	"\x06number\x18\x04 \x01(\x04R\x06number\x12+\n" +
 	"\aheaders\x18\x05 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
-	"\x04body\x18\x06 \x01(\fR\x04body\"Y\n" +
+	"\x04body\x18\x06 \x01(\fR\x04body\x12/\n" +
+	"\boriginal\x18\a \x01(\v2\x13.unibus.v1.OriginalR\boriginal\"O\n" +
+	"\bOriginal\x12\x1a\n" +
+	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12'\n" +
+	"\x0frestores_sender\x18\x02 \x01(\bR\x0erestoresSender\"Y\n" +
 	"\bPosition\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12\x1a\n" +
@@ -3887,7 +3968,7 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
 var file_unibus_v1_message_proto_goTypes = []any{
 	(ContentMatch)(0),           // 0: unibus.v1.ContentMatch
 	(UploadChange_Action)(0),    // 1: unibus.v1.UploadChange.Action
@@ -3913,34 +3994,35 @@ var file_unibus_v1_message_proto_goTypes = []any{
 	(*Failure)(nil),             // 21: unibus.v1.Failure
 	(*Delivery)(nil),            // 22: unibus.v1.Delivery
 	(*StoredMessage)(nil),       // 23: unibus.v1.StoredMessage
-	(*Position)(nil),            // 24: unibus.v1.Position
-	(*RoomPosition)(nil),        // 25: unibus.v1.RoomPosition
-	(*StartFrom)(nil),           // 26: unibus.v1.StartFrom
-	(*Latest)(nil),              // 27: unibus.v1.Latest
-	(*Earliest)(nil),            // 28: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),    // 29: unibus.v1.SubscribeRequest
-	(*SubscriptionOrigin)(nil),  // 30: unibus.v1.SubscriptionOrigin
-	(*RequestSelector)(nil),     // 31: unibus.v1.RequestSelector
-	(*FindReplierRequest)(nil),  // 32: unibus.v1.FindReplierRequest
-	(*FindReplierResponse)(nil), // 33: unibus.v1.FindReplierResponse
-	(*SubscribeResponse)(nil),   // 34: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),       // 35: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),            // 36: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),           // 37: unibus.v1.Heartbeat
-	(*Opening)(nil),             // 38: unibus.v1.Opening
-	(*Restore)(nil),             // 39: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),   // 40: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),         // 41: unibus.v1.PageRequest
-	(*PageExtent)(nil),          // 42: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil),  // 43: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),         // 44: unibus.v1.RosterEntry
-	(*RoomRef)(nil),             // 45: unibus.v1.RoomRef
-	(*Room)(nil),                // 46: unibus.v1.Room
+	(*Original)(nil),            // 24: unibus.v1.Original
+	(*Position)(nil),            // 25: unibus.v1.Position
+	(*RoomPosition)(nil),        // 26: unibus.v1.RoomPosition
+	(*StartFrom)(nil),           // 27: unibus.v1.StartFrom
+	(*Latest)(nil),              // 28: unibus.v1.Latest
+	(*Earliest)(nil),            // 29: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),    // 30: unibus.v1.SubscribeRequest
+	(*SubscriptionOrigin)(nil),  // 31: unibus.v1.SubscriptionOrigin
+	(*RequestSelector)(nil),     // 32: unibus.v1.RequestSelector
+	(*FindReplierRequest)(nil),  // 33: unibus.v1.FindReplierRequest
+	(*FindReplierResponse)(nil), // 34: unibus.v1.FindReplierResponse
+	(*SubscribeResponse)(nil),   // 35: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),       // 36: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),            // 37: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),           // 38: unibus.v1.Heartbeat
+	(*Opening)(nil),             // 39: unibus.v1.Opening
+	(*Restore)(nil),             // 40: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),   // 41: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),         // 42: unibus.v1.PageRequest
+	(*PageExtent)(nil),          // 43: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil),  // 44: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),         // 45: unibus.v1.RosterEntry
+	(*RoomRef)(nil),             // 46: unibus.v1.RoomRef
+	(*Room)(nil),                // 47: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
 	6,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
-	24, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
+	25, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
 	4,  // 3: unibus.v1.OutgoingMessage.upload:type_name -> unibus.v1.Upload
 	4,  // 4: unibus.v1.UploadChange.upload:type_name -> unibus.v1.Upload
 	1,  // 5: unibus.v1.UploadChange.action:type_name -> unibus.v1.UploadChange.Action
@@ -3961,51 +4043,52 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	21, // 20: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
 	8,  // 21: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
 	23, // 22: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	44, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	45, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
 	23, // 24: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
 	2,  // 25: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
-	27, // 26: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
-	28, // 27: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
-	26, // 28: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
-	25, // 29: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	24, // 30: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
-	31, // 31: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
-	30, // 32: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
-	26, // 33: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
-	45, // 34: unibus.v1.FindReplierRequest.room:type_name -> unibus.v1.RoomRef
-	35, // 35: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	36, // 36: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	37, // 37: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	35, // 38: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	22, // 39: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	25, // 40: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	39, // 41: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	38, // 42: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
-	30, // 43: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
-	25, // 44: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
-	25, // 45: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	45, // 46: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	41, // 47: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	26, // 48: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	24, // 49: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	46, // 50: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	22, // 51: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	42, // 52: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	15, // 53: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	15, // 54: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	29, // 55: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	40, // 56: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	32, // 57: unibus.v1.MessageService.FindReplier:input_type -> unibus.v1.FindReplierRequest
-	20, // 58: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	20, // 59: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	34, // 60: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	43, // 61: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	33, // 62: unibus.v1.MessageService.FindReplier:output_type -> unibus.v1.FindReplierResponse
-	58, // [58:63] is the sub-list for method output_type
-	53, // [53:58] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	24, // 26: unibus.v1.StoredMessage.original:type_name -> unibus.v1.Original
+	28, // 27: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
+	29, // 28: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
+	27, // 29: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
+	26, // 30: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
+	25, // 31: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
+	32, // 32: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
+	31, // 33: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
+	27, // 34: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
+	46, // 35: unibus.v1.FindReplierRequest.room:type_name -> unibus.v1.RoomRef
+	36, // 36: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	37, // 37: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	38, // 38: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	36, // 39: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	22, // 40: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	26, // 41: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	40, // 42: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	39, // 43: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
+	31, // 44: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
+	26, // 45: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
+	26, // 46: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	46, // 47: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	42, // 48: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	27, // 49: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	25, // 50: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	47, // 51: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	22, // 52: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	43, // 53: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	15, // 54: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	15, // 55: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	30, // 56: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	41, // 57: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	33, // 58: unibus.v1.MessageService.FindReplier:input_type -> unibus.v1.FindReplierRequest
+	20, // 59: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	20, // 60: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	35, // 61: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	44, // 62: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	34, // 63: unibus.v1.MessageService.FindReplier:output_type -> unibus.v1.FindReplierResponse
+	59, // [59:64] is the sub-list for method output_type
+	54, // [54:59] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -4026,20 +4109,20 @@ func file_unibus_v1_message_proto_init() {
 		(*Delivery_Roster)(nil),
 		(*Delivery_Part)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[24].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[25].OneofWrappers = []any{
 		(*StartFrom_Latest)(nil),
 		(*StartFrom_Earliest)(nil),
 		(*StartFrom_Sequence)(nil),
 		(*StartFrom_TimeMs)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[27].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[32].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[28].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[33].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[39].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[40].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -4049,7 +4132,7 @@ func file_unibus_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   42,
+			NumMessages:   43,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

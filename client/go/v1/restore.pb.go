@@ -82,6 +82,64 @@ func (RestoreConsumerRequest_Step) EnumDescriptor() ([]byte, []int) {
 	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{9, 0}
 }
 
+// A step.
+type RestoreRoomRequest_Step int32
+
+const (
+	// Changes nothing, and returns the progress.
+	RestoreRoomRequest_STEP_UNSPECIFIED RestoreRoomRequest_Step = 0
+	// Begins the copy in a room that has never had a message, or lets another producer continue an incomplete one. A room
+	// that has messages, or another source or user, refuses it (ALREADY_EXISTS).
+	RestoreRoomRequest_STEP_BEGIN RestoreRoomRequest_Step = 1
+	// Makes an incomplete copy remember `ids`.
+	RestoreRoomRequest_STEP_IDS RestoreRoomRequest_Step = 2
+	// Completes the copy.
+	RestoreRoomRequest_STEP_FINISH RestoreRoomRequest_Step = 3
+)
+
+// Enum value maps for RestoreRoomRequest_Step.
+var (
+	RestoreRoomRequest_Step_name = map[int32]string{
+		0: "STEP_UNSPECIFIED",
+		1: "STEP_BEGIN",
+		2: "STEP_IDS",
+		3: "STEP_FINISH",
+	}
+	RestoreRoomRequest_Step_value = map[string]int32{
+		"STEP_UNSPECIFIED": 0,
+		"STEP_BEGIN":       1,
+		"STEP_IDS":         2,
+		"STEP_FINISH":      3,
+	}
+)
+
+func (x RestoreRoomRequest_Step) Enum() *RestoreRoomRequest_Step {
+	p := new(RestoreRoomRequest_Step)
+	*p = x
+	return p
+}
+
+func (x RestoreRoomRequest_Step) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RestoreRoomRequest_Step) Descriptor() protoreflect.EnumDescriptor {
+	return file_unibus_v1_restore_proto_enumTypes[1].Descriptor()
+}
+
+func (RestoreRoomRequest_Step) Type() protoreflect.EnumType {
+	return &file_unibus_v1_restore_proto_enumTypes[1]
+}
+
+func (x RestoreRoomRequest_Step) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RestoreRoomRequest_Step.Descriptor instead.
+func (RestoreRoomRequest_Step) EnumDescriptor() ([]byte, []int) {
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{13, 0}
+}
+
 // The statement of the cluster's offline client authority that a restore has lost the changes of a period. Nodes cannot
 // make one, so a device may rely on it to accept rosters and device lists that are older than those it has seen.
 type RestoreNotice struct {
@@ -782,6 +840,280 @@ func (x *RestoreConsumerResponse) GetIsHeld() bool {
 	return false
 }
 
+// The progress of filling a room from a backup.
+type RoomCopy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the backup and the choice of what is copied (at most 32 bytes).
+	Source []byte `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	// The user who makes the copy.
+	User string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
+	// The producer of the newest run (8 bytes). No other one can publish messages until the copy is complete.
+	ProducerId []byte `protobuf:"bytes,3,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	// The value of Original.restores_sender in the copied entries. Only an admin of the cluster may set it.
+	RestoresSenders bool `protobuf:"varint,4,opt,name=restores_senders,json=restoresSenders,proto3" json:"restores_senders,omitempty"`
+	// The original sequence of the newest entry that was copied; 0 = none.
+	CopiedTo uint64 `protobuf:"varint,5,opt,name=copied_to,json=copiedTo,proto3" json:"copied_to,omitempty"`
+	// True after STEP_FINISH.
+	IsComplete    bool `protobuf:"varint,6,opt,name=is_complete,json=isComplete,proto3" json:"is_complete,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RoomCopy) Reset() {
+	*x = RoomCopy{}
+	mi := &file_unibus_v1_restore_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RoomCopy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RoomCopy) ProtoMessage() {}
+
+func (x *RoomCopy) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_restore_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RoomCopy.ProtoReflect.Descriptor instead.
+func (*RoomCopy) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *RoomCopy) GetSource() []byte {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *RoomCopy) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *RoomCopy) GetProducerId() []byte {
+	if x != nil {
+		return x.ProducerId
+	}
+	return nil
+}
+
+func (x *RoomCopy) GetRestoresSenders() bool {
+	if x != nil {
+		return x.RestoresSenders
+	}
+	return false
+}
+
+func (x *RoomCopy) GetCopiedTo() uint64 {
+	if x != nil {
+		return x.CopiedTo
+	}
+	return 0
+}
+
+func (x *RoomCopy) GetIsComplete() bool {
+	if x != nil {
+		return x.IsComplete
+	}
+	return false
+}
+
+// A message id that a room of a backup remembered.
+type SavedId struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The hash under which nodes store it (16 bytes).
+	Hash []byte `protobuf:"bytes,1,opt,name=hash,proto3" json:"hash,omitempty"`
+	// Its record, an encoded unibus.row.v1.MessageIdRow, with the sequences of the copy; 0 for a message that it lacks.
+	Record []byte `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
+	// The time from which it is remembered for a day, milliseconds since the Unix epoch.
+	StoredMs      uint64 `protobuf:"varint,3,opt,name=stored_ms,json=storedMs,proto3" json:"stored_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SavedId) Reset() {
+	*x = SavedId{}
+	mi := &file_unibus_v1_restore_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SavedId) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SavedId) ProtoMessage() {}
+
+func (x *SavedId) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_restore_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SavedId.ProtoReflect.Descriptor instead.
+func (*SavedId) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SavedId) GetHash() []byte {
+	if x != nil {
+		return x.Hash
+	}
+	return nil
+}
+
+func (x *SavedId) GetRecord() []byte {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+func (x *SavedId) GetStoredMs() uint64 {
+	if x != nil {
+		return x.StoredMs
+	}
+	return 0
+}
+
+// Takes one step of filling a room from a backup.
+type RestoreRoomRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The new room.
+	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	// The step.
+	Step RestoreRoomRequest_Step `protobuf:"varint,2,opt,name=step,proto3,enum=unibus.v1.RestoreRoomRequest_Step" json:"step,omitempty"`
+	// For STEP_BEGIN: the source, the producer, and whether senders are restored. The other fields are ignored.
+	Copy *RoomCopy `protobuf:"bytes,3,opt,name=copy,proto3" json:"copy,omitempty"`
+	// For STEP_IDS: up to 256 ids, oldest first.
+	Ids           []*SavedId `protobuf:"bytes,4,rep,name=ids,proto3" json:"ids,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreRoomRequest) Reset() {
+	*x = RestoreRoomRequest{}
+	mi := &file_unibus_v1_restore_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreRoomRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreRoomRequest) ProtoMessage() {}
+
+func (x *RestoreRoomRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_restore_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreRoomRequest.ProtoReflect.Descriptor instead.
+func (*RestoreRoomRequest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *RestoreRoomRequest) GetRoom() *RoomRef {
+	if x != nil {
+		return x.Room
+	}
+	return nil
+}
+
+func (x *RestoreRoomRequest) GetStep() RestoreRoomRequest_Step {
+	if x != nil {
+		return x.Step
+	}
+	return RestoreRoomRequest_STEP_UNSPECIFIED
+}
+
+func (x *RestoreRoomRequest) GetCopy() *RoomCopy {
+	if x != nil {
+		return x.Copy
+	}
+	return nil
+}
+
+func (x *RestoreRoomRequest) GetIds() []*SavedId {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+// The state after the step.
+type RestoreRoomResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Not set if no copy has begun.
+	Copy          *RoomCopy `protobuf:"bytes,1,opt,name=copy,proto3" json:"copy,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestoreRoomResponse) Reset() {
+	*x = RestoreRoomResponse{}
+	mi := &file_unibus_v1_restore_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestoreRoomResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestoreRoomResponse) ProtoMessage() {}
+
+func (x *RestoreRoomResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_restore_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestoreRoomResponse.ProtoReflect.Descriptor instead.
+func (*RestoreRoomResponse) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *RestoreRoomResponse) GetCopy() *RoomCopy {
+	if x != nil {
+		return x.Copy
+	}
+	return nil
+}
+
 var File_unibus_v1_restore_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_restore_proto_rawDesc = "" +
@@ -844,12 +1176,39 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\fSTEP_ADVANCE\x10\x03\x12\x0f\n" +
 	"\vSTEP_FINISH\x10\x04\"2\n" +
 	"\x17RestoreConsumerResponse\x12\x17\n" +
-	"\ais_held\x18\x01 \x01(\bR\x06isHeld2\xda\x02\n" +
+	"\ais_held\x18\x01 \x01(\bR\x06isHeld\"\xc0\x01\n" +
+	"\bRoomCopy\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\fR\x06source\x12\x12\n" +
+	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1f\n" +
+	"\vproducer_id\x18\x03 \x01(\fR\n" +
+	"producerId\x12)\n" +
+	"\x10restores_senders\x18\x04 \x01(\bR\x0frestoresSenders\x12\x1b\n" +
+	"\tcopied_to\x18\x05 \x01(\x04R\bcopiedTo\x12\x1f\n" +
+	"\vis_complete\x18\x06 \x01(\bR\n" +
+	"isComplete\"R\n" +
+	"\aSavedId\x12\x12\n" +
+	"\x04hash\x18\x01 \x01(\fR\x04hash\x12\x16\n" +
+	"\x06record\x18\x02 \x01(\fR\x06record\x12\x1b\n" +
+	"\tstored_ms\x18\x03 \x01(\x04R\bstoredMs\"\x90\x02\n" +
+	"\x12RestoreRoomRequest\x12&\n" +
+	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x126\n" +
+	"\x04step\x18\x02 \x01(\x0e2\".unibus.v1.RestoreRoomRequest.StepR\x04step\x12'\n" +
+	"\x04copy\x18\x03 \x01(\v2\x13.unibus.v1.RoomCopyR\x04copy\x12$\n" +
+	"\x03ids\x18\x04 \x03(\v2\x12.unibus.v1.SavedIdR\x03ids\"K\n" +
+	"\x04Step\x12\x14\n" +
+	"\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n" +
+	"\n" +
+	"STEP_BEGIN\x10\x01\x12\f\n" +
+	"\bSTEP_IDS\x10\x02\x12\x0f\n" +
+	"\vSTEP_FINISH\x10\x03\">\n" +
+	"\x13RestoreRoomResponse\x12'\n" +
+	"\x04copy\x18\x01 \x01(\v2\x13.unibus.v1.RoomCopyR\x04copy2\xa8\x03\n" +
 	"\x0eRestoreService\x12@\n" +
 	"\aFindCut\x12\x19.unibus.v1.FindCutRequest\x1a\x1a.unibus.v1.FindCutResponse\x12O\n" +
 	"\fListRestores\x12\x1e.unibus.v1.ListRestoresRequest\x1a\x1f.unibus.v1.ListRestoresResponse\x12[\n" +
 	"\x10PutRestoreNotice\x12\".unibus.v1.PutRestoreNoticeRequest\x1a#.unibus.v1.PutRestoreNoticeResponse\x12X\n" +
-	"\x0fRestoreConsumer\x12!.unibus.v1.RestoreConsumerRequest\x1a\".unibus.v1.RestoreConsumerResponseB;\n" +
+	"\x0fRestoreConsumer\x12!.unibus.v1.RestoreConsumerRequest\x1a\".unibus.v1.RestoreConsumerResponse\x12L\n" +
+	"\vRestoreRoom\x12\x1d.unibus.v1.RestoreRoomRequest\x1a\x1e.unibus.v1.RestoreRoomResponseB;\n" +
 	"\tunibus.v1B\fRestoreProtoP\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -864,48 +1223,60 @@ func file_unibus_v1_restore_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_restore_proto_rawDescData
 }
 
-var file_unibus_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_unibus_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_unibus_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_unibus_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_unibus_v1_restore_proto_goTypes = []any{
 	(RestoreConsumerRequest_Step)(0), // 0: unibus.v1.RestoreConsumerRequest.Step
-	(*RestoreNotice)(nil),            // 1: unibus.v1.RestoreNotice
-	(*FindCutRequest)(nil),           // 2: unibus.v1.FindCutRequest
-	(*FindCutResponse)(nil),          // 3: unibus.v1.FindCutResponse
-	(*ListRestoresRequest)(nil),      // 4: unibus.v1.ListRestoresRequest
-	(*ListRestoresResponse)(nil),     // 5: unibus.v1.ListRestoresResponse
-	(*PutRestoreNoticeRequest)(nil),  // 6: unibus.v1.PutRestoreNoticeRequest
-	(*PutRestoreNoticeResponse)(nil), // 7: unibus.v1.PutRestoreNoticeResponse
-	(*SavedConsumer)(nil),            // 8: unibus.v1.SavedConsumer
-	(*SavedJob)(nil),                 // 9: unibus.v1.SavedJob
-	(*RestoreConsumerRequest)(nil),   // 10: unibus.v1.RestoreConsumerRequest
-	(*RestoreConsumerResponse)(nil),  // 11: unibus.v1.RestoreConsumerResponse
-	(*RoomRef)(nil),                  // 12: unibus.v1.RoomRef
-	(*ConsumerSettings)(nil),         // 13: unibus.v1.ConsumerSettings
-	(*Rate)(nil),                     // 14: unibus.v1.Rate
+	(RestoreRoomRequest_Step)(0),     // 1: unibus.v1.RestoreRoomRequest.Step
+	(*RestoreNotice)(nil),            // 2: unibus.v1.RestoreNotice
+	(*FindCutRequest)(nil),           // 3: unibus.v1.FindCutRequest
+	(*FindCutResponse)(nil),          // 4: unibus.v1.FindCutResponse
+	(*ListRestoresRequest)(nil),      // 5: unibus.v1.ListRestoresRequest
+	(*ListRestoresResponse)(nil),     // 6: unibus.v1.ListRestoresResponse
+	(*PutRestoreNoticeRequest)(nil),  // 7: unibus.v1.PutRestoreNoticeRequest
+	(*PutRestoreNoticeResponse)(nil), // 8: unibus.v1.PutRestoreNoticeResponse
+	(*SavedConsumer)(nil),            // 9: unibus.v1.SavedConsumer
+	(*SavedJob)(nil),                 // 10: unibus.v1.SavedJob
+	(*RestoreConsumerRequest)(nil),   // 11: unibus.v1.RestoreConsumerRequest
+	(*RestoreConsumerResponse)(nil),  // 12: unibus.v1.RestoreConsumerResponse
+	(*RoomCopy)(nil),                 // 13: unibus.v1.RoomCopy
+	(*SavedId)(nil),                  // 14: unibus.v1.SavedId
+	(*RestoreRoomRequest)(nil),       // 15: unibus.v1.RestoreRoomRequest
+	(*RestoreRoomResponse)(nil),      // 16: unibus.v1.RestoreRoomResponse
+	(*RoomRef)(nil),                  // 17: unibus.v1.RoomRef
+	(*ConsumerSettings)(nil),         // 18: unibus.v1.ConsumerSettings
+	(*Rate)(nil),                     // 19: unibus.v1.Rate
 }
 var file_unibus_v1_restore_proto_depIdxs = []int32{
-	12, // 0: unibus.v1.FindCutRequest.room:type_name -> unibus.v1.RoomRef
-	1,  // 1: unibus.v1.ListRestoresResponse.notices:type_name -> unibus.v1.RestoreNotice
-	1,  // 2: unibus.v1.PutRestoreNoticeRequest.notice:type_name -> unibus.v1.RestoreNotice
-	13, // 3: unibus.v1.SavedConsumer.settings:type_name -> unibus.v1.ConsumerSettings
-	14, // 4: unibus.v1.SavedConsumer.rate:type_name -> unibus.v1.Rate
-	9,  // 5: unibus.v1.SavedConsumer.jobs:type_name -> unibus.v1.SavedJob
-	12, // 6: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
-	8,  // 7: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
+	17, // 0: unibus.v1.FindCutRequest.room:type_name -> unibus.v1.RoomRef
+	2,  // 1: unibus.v1.ListRestoresResponse.notices:type_name -> unibus.v1.RestoreNotice
+	2,  // 2: unibus.v1.PutRestoreNoticeRequest.notice:type_name -> unibus.v1.RestoreNotice
+	18, // 3: unibus.v1.SavedConsumer.settings:type_name -> unibus.v1.ConsumerSettings
+	19, // 4: unibus.v1.SavedConsumer.rate:type_name -> unibus.v1.Rate
+	10, // 5: unibus.v1.SavedConsumer.jobs:type_name -> unibus.v1.SavedJob
+	17, // 6: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
+	9,  // 7: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
 	0,  // 8: unibus.v1.RestoreConsumerRequest.step:type_name -> unibus.v1.RestoreConsumerRequest.Step
-	2,  // 9: unibus.v1.RestoreService.FindCut:input_type -> unibus.v1.FindCutRequest
-	4,  // 10: unibus.v1.RestoreService.ListRestores:input_type -> unibus.v1.ListRestoresRequest
-	6,  // 11: unibus.v1.RestoreService.PutRestoreNotice:input_type -> unibus.v1.PutRestoreNoticeRequest
-	10, // 12: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
-	3,  // 13: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
-	5,  // 14: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
-	7,  // 15: unibus.v1.RestoreService.PutRestoreNotice:output_type -> unibus.v1.PutRestoreNoticeResponse
-	11, // 16: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
-	13, // [13:17] is the sub-list for method output_type
-	9,  // [9:13] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	17, // 9: unibus.v1.RestoreRoomRequest.room:type_name -> unibus.v1.RoomRef
+	1,  // 10: unibus.v1.RestoreRoomRequest.step:type_name -> unibus.v1.RestoreRoomRequest.Step
+	13, // 11: unibus.v1.RestoreRoomRequest.copy:type_name -> unibus.v1.RoomCopy
+	14, // 12: unibus.v1.RestoreRoomRequest.ids:type_name -> unibus.v1.SavedId
+	13, // 13: unibus.v1.RestoreRoomResponse.copy:type_name -> unibus.v1.RoomCopy
+	3,  // 14: unibus.v1.RestoreService.FindCut:input_type -> unibus.v1.FindCutRequest
+	5,  // 15: unibus.v1.RestoreService.ListRestores:input_type -> unibus.v1.ListRestoresRequest
+	7,  // 16: unibus.v1.RestoreService.PutRestoreNotice:input_type -> unibus.v1.PutRestoreNoticeRequest
+	11, // 17: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
+	15, // 18: unibus.v1.RestoreService.RestoreRoom:input_type -> unibus.v1.RestoreRoomRequest
+	4,  // 19: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
+	6,  // 20: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
+	8,  // 21: unibus.v1.RestoreService.PutRestoreNotice:output_type -> unibus.v1.PutRestoreNoticeResponse
+	12, // 22: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
+	16, // 23: unibus.v1.RestoreService.RestoreRoom:output_type -> unibus.v1.RestoreRoomResponse
+	19, // [19:24] is the sub-list for method output_type
+	14, // [14:19] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_restore_proto_init() }
@@ -922,8 +1293,8 @@ func file_unibus_v1_restore_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_restore_proto_rawDesc), len(file_unibus_v1_restore_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   11,
+			NumEnums:      2,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,6 +23,7 @@ const (
 	RestoreService_ListRestores_FullMethodName     = "/unibus.v1.RestoreService/ListRestores"
 	RestoreService_PutRestoreNotice_FullMethodName = "/unibus.v1.RestoreService/PutRestoreNotice"
 	RestoreService_RestoreConsumer_FullMethodName  = "/unibus.v1.RestoreService/RestoreConsumer"
+	RestoreService_RestoreRoom_FullMethodName      = "/unibus.v1.RestoreService/RestoreRoom"
 )
 
 // RestoreServiceClient is the client API for RestoreService service.
@@ -44,6 +45,9 @@ type RestoreServiceClient interface {
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
 	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(ctx context.Context, in *RestoreConsumerRequest, opts ...grpc.CallOption) (*RestoreConsumerResponse, error)
+	// Takes one step of filling a new room from a backup. Until the copy is complete, all other publishers get RATE_LIMITED.
+	// Only for admins of the room. Each step is safe to repeat.
+	RestoreRoom(ctx context.Context, in *RestoreRoomRequest, opts ...grpc.CallOption) (*RestoreRoomResponse, error)
 }
 
 type restoreServiceClient struct {
@@ -94,6 +98,16 @@ func (c *restoreServiceClient) RestoreConsumer(ctx context.Context, in *RestoreC
 	return out, nil
 }
 
+func (c *restoreServiceClient) RestoreRoom(ctx context.Context, in *RestoreRoomRequest, opts ...grpc.CallOption) (*RestoreRoomResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestoreRoomResponse)
+	err := c.cc.Invoke(ctx, RestoreService_RestoreRoom_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // RestoreServiceServer is the server API for RestoreService service.
 // All implementations must embed UnimplementedRestoreServiceServer
 // for forward compatibility.
@@ -113,6 +127,9 @@ type RestoreServiceServer interface {
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
 	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(context.Context, *RestoreConsumerRequest) (*RestoreConsumerResponse, error)
+	// Takes one step of filling a new room from a backup. Until the copy is complete, all other publishers get RATE_LIMITED.
+	// Only for admins of the room. Each step is safe to repeat.
+	RestoreRoom(context.Context, *RestoreRoomRequest) (*RestoreRoomResponse, error)
 	mustEmbedUnimplementedRestoreServiceServer()
 }
 
@@ -134,6 +151,9 @@ func (UnimplementedRestoreServiceServer) PutRestoreNotice(context.Context, *PutR
 }
 func (UnimplementedRestoreServiceServer) RestoreConsumer(context.Context, *RestoreConsumerRequest) (*RestoreConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RestoreConsumer not implemented")
+}
+func (UnimplementedRestoreServiceServer) RestoreRoom(context.Context, *RestoreRoomRequest) (*RestoreRoomResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RestoreRoom not implemented")
 }
 func (UnimplementedRestoreServiceServer) mustEmbedUnimplementedRestoreServiceServer() {}
 func (UnimplementedRestoreServiceServer) testEmbeddedByValue()                        {}
@@ -228,6 +248,24 @@ func _RestoreService_RestoreConsumer_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _RestoreService_RestoreRoom_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RestoreRoomRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RestoreServiceServer).RestoreRoom(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: RestoreService_RestoreRoom_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RestoreServiceServer).RestoreRoom(ctx, req.(*RestoreRoomRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // RestoreService_ServiceDesc is the grpc.ServiceDesc for RestoreService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -250,6 +288,10 @@ var RestoreService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RestoreConsumer",
 			Handler:    _RestoreService_RestoreConsumer_Handler,
+		},
+		{
+			MethodName: "RestoreRoom",
+			Handler:    _RestoreService_RestoreRoom_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -12,7 +12,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 112, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -205,6 +205,9 @@ pub mod proposal {
         /// shard, level 13: takes one step of restoring a consumer from a backup.
         #[prost(message, tag = "110")]
         ConsumerRestore(super::ConsumerRestore),
+        /// shard, level 15: takes one step of filling a room from a backup.
+        #[prost(message, tag = "112")]
+        RoomRestore(super::RoomRestore),
         /// meta, level 13: replaces the key with which a node countersigns tokens.
         #[prost(message, tag = "111")]
         NodeRekey(super::NodeRekey),
@@ -1572,6 +1575,22 @@ pub struct ConsumerRestore {
     /// The step.
     #[prost(enumeration = "super::super::v1::restore_consumer_request::Step", tag = "3")]
     pub step: i32,
+}
+/// Takes one step of filling a room from a backup.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RoomRestore {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// The step.
+    #[prost(enumeration = "super::super::v1::restore_room_request::Step", tag = "2")]
+    pub step: i32,
+    /// The copy as the caller describes it, with the caller's handle.
+    #[prost(message, optional, tag = "3")]
+    pub copy: ::core::option::Option<super::super::v1::RoomCopy>,
+    /// The ids to remember.
+    #[prost(message, repeated, tag = "4")]
+    pub ids: ::prost::alloc::vec::Vec<super::super::v1::SavedId>,
 }
 /// Replaces the key with which a node countersigns tokens. Proposed by that node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -383,6 +383,9 @@ pub struct RoomRow {
     /// Number of the stored parts of complete files that the limit on messages does not count. 0 below level 15.
     #[prost(uint64, tag = "35")]
     pub uncounted_parts: u64,
+    /// Set if the room is filled from a backup, or was.
+    #[prost(message, optional, tag = "45")]
+    pub copy: ::core::option::Option<super::super::v1::RoomCopy>,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]

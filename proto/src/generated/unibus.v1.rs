@@ -4831,6 +4831,10 @@ pub struct OutgoingMessage {
     /// entries, which work queues refuse (INVALID). The field is not stored. Set it only if Room.feature_level is 14 or more.
     #[prost(message, optional, tag = "9")]
     pub upload: ::core::option::Option<Upload>,
+    /// For an entry that is copied from a backup (see RestoreRoom): its sequence in the original room. Only the producer of
+    /// an incomplete copy may set it (INVALID), in ascending order.
+    #[prost(uint64, tag = "12")]
+    pub original_sequence: u64,
 }
 /// The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
 /// They are deleted with that message. An upload without a message is deleted 2 minutes after its last part or renewal.
@@ -5354,6 +5358,21 @@ pub struct StoredMessage {
     /// The body.
     #[prost(bytes = "bytes", tag = "6")]
     pub body: ::prost::bytes::Bytes,
+    /// Set if the entry was copied from a backup (see RestoreRoom). The fields above describe the copy.
+    #[prost(message, optional, tag = "7")]
+    pub original: ::core::option::Option<Original>,
+}
+/// The entry of a backup from which an entry was copied.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Original {
+    /// Its sequence in the original room.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// True if an admin of the cluster has made the copy, and vouches that the last header `unibus-restored-user` names the
+    /// original sender. In an encrypted or signed room, believe that only if the message verifies as one of a room admin.
+    /// Show who has vouched for it.
+    #[prost(bool, tag = "2")]
+    pub restores_sender: bool,
 }
 /// A sequence, with the room and the history (see RestoreService) that give it its meaning. As text, it is
 /// ROOM_ID-HISTORY-SEQUENCE, with the id in hexadecimal and the numbers in decimal.
@@ -13398,6 +13417,115 @@ pub struct RestoreConsumerResponse {
     #[prost(bool, tag = "1")]
     pub is_held: bool,
 }
+/// The progress of filling a room from a backup.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RoomCopy {
+    /// Identifies the backup and the choice of what is copied (at most 32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub source: ::prost::bytes::Bytes,
+    /// The user who makes the copy.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The producer of the newest run (8 bytes). No other one can publish messages until the copy is complete.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub producer_id: ::prost::bytes::Bytes,
+    /// The value of Original.restores_sender in the copied entries. Only an admin of the cluster may set it.
+    #[prost(bool, tag = "4")]
+    pub restores_senders: bool,
+    /// The original sequence of the newest entry that was copied; 0 = none.
+    #[prost(uint64, tag = "5")]
+    pub copied_to: u64,
+    /// True after STEP_FINISH.
+    #[prost(bool, tag = "6")]
+    pub is_complete: bool,
+}
+/// A message id that a room of a backup remembered.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SavedId {
+    /// The hash under which nodes store it (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hash: ::prost::bytes::Bytes,
+    /// Its record, an encoded unibus.row.v1.MessageIdRow, with the sequences of the copy; 0 for a message that it lacks.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub record: ::prost::bytes::Bytes,
+    /// The time from which it is remembered for a day, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub stored_ms: u64,
+}
+/// Takes one step of filling a room from a backup.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RestoreRoomRequest {
+    /// The new room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+    /// The step.
+    #[prost(enumeration = "restore_room_request::Step", tag = "2")]
+    pub step: i32,
+    /// For STEP_BEGIN: the source, the producer, and whether senders are restored. The other fields are ignored.
+    #[prost(message, optional, tag = "3")]
+    pub copy: ::core::option::Option<RoomCopy>,
+    /// For STEP_IDS: up to 256 ids, oldest first.
+    #[prost(message, repeated, tag = "4")]
+    pub ids: ::prost::alloc::vec::Vec<SavedId>,
+}
+/// Nested message and enum types in `RestoreRoomRequest`.
+pub mod restore_room_request {
+    /// A step.
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum Step {
+        /// Changes nothing, and returns the progress.
+        Unspecified = 0,
+        /// Begins the copy in a room that has never had a message, or lets another producer continue an incomplete one. A room
+        /// that has messages, or another source or user, refuses it (ALREADY_EXISTS).
+        Begin = 1,
+        /// Makes an incomplete copy remember `ids`.
+        Ids = 2,
+        /// Completes the copy.
+        Finish = 3,
+    }
+    impl Step {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "STEP_UNSPECIFIED",
+                Self::Begin => "STEP_BEGIN",
+                Self::Ids => "STEP_IDS",
+                Self::Finish => "STEP_FINISH",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "STEP_UNSPECIFIED" => Some(Self::Unspecified),
+                "STEP_BEGIN" => Some(Self::Begin),
+                "STEP_IDS" => Some(Self::Ids),
+                "STEP_FINISH" => Some(Self::Finish),
+                _ => None,
+            }
+        }
+    }
+}
+/// The state after the step.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreRoomResponse {
+    /// Not set if no copy has begun.
+    #[prost(message, optional, tag = "1")]
+    pub copy: ::core::option::Option<RoomCopy>,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod restore_service_client {
@@ -13585,6 +13713,32 @@ pub mod restore_service_client {
                 .insert(GrpcMethod::new("unibus.v1.RestoreService", "RestoreConsumer"));
             self.inner.unary(req, path, codec).await
         }
+        /// Takes one step of filling a new room from a backup. Until the copy is complete, all other publishers get RATE_LIMITED.
+        /// Only for admins of the room. Each step is safe to repeat.
+        pub async fn restore_room(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RestoreRoomRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreRoomResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.RestoreService/RestoreRoom",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.RestoreService", "RestoreRoom"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -13630,6 +13784,15 @@ pub mod restore_service_server {
             request: tonic::Request<super::RestoreConsumerRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RestoreConsumerResponse>,
+            tonic::Status,
+        >;
+        /// Takes one step of filling a new room from a backup. Until the copy is complete, all other publishers get RATE_LIMITED.
+        /// Only for admins of the room. Each step is safe to repeat.
+        async fn restore_room(
+            &self,
+            request: tonic::Request<super::RestoreRoomRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RestoreRoomResponse>,
             tonic::Status,
         >;
     }
@@ -13880,6 +14043,51 @@ pub mod restore_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RestoreConsumerSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.RestoreService/RestoreRoom" => {
+                    #[allow(non_camel_case_types)]
+                    struct RestoreRoomSvc<T: RestoreService>(pub Arc<T>);
+                    impl<
+                        T: RestoreService,
+                    > tonic::server::UnaryService<super::RestoreRoomRequest>
+                    for RestoreRoomSvc<T> {
+                        type Response = super::RestoreRoomResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RestoreRoomRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RestoreService>::restore_room(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RestoreRoomSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -50,8 +50,22 @@ pub fn commands() -> Vec<Command> {
                     time_ms: AT,
                     reason: "no".into(),
                 }],
+                ..SavedConsumer::default()
             }),
             step: Step::Finish.into(),
+        }),
+        Command::RoomRestore(log::RoomRestore {
+            room_id: id(1),
+            step: unibus_proto::v1::restore_room_request::Step::Ids.into(),
+            copy: Some(unibus_proto::v1::RoomCopy {
+                source: id(2),
+                user: "alice".into(),
+                producer_id: id(3).slice(..8),
+                restores_senders: true,
+                copied_to: 4,
+                is_complete: true,
+            }),
+            ids: vec![unibus_proto::v1::SavedId { hash: id(5), record: id(6), stored_ms: AT }],
         }),
         Command::ConsumerRemove(log::ConsumerRemove { consumer: which() }),
         Command::ConsumerFetch(log::ConsumerFetch {

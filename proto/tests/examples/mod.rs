@@ -600,6 +600,7 @@ pub fn stored_message() -> StoredMessage {
         number: 2,
         headers: headers(),
         body: Bytes::from_static(b"hello"),
+        original: None,
     }
 }
 

@@ -4,7 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::restore_service_server::RestoreService;
 use unibus_proto::v1::{
     FindCutRequest, FindCutResponse, ListRestoresRequest, ListRestoresResponse, PutRestoreNoticeRequest,
-    PutRestoreNoticeResponse, RestoreConsumerRequest, RestoreConsumerResponse,
+    PutRestoreNoticeResponse, RestoreConsumerRequest, RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -31,6 +31,14 @@ impl<E: Env> RestoreService for Api<E> {
     ) -> Result<Response<RestoreConsumerResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.restore_consumer(&caller, request.into_inner()).await)
+    }
+
+    async fn restore_room(
+        &self,
+        request: Request<RestoreRoomRequest>,
+    ) -> Result<Response<RestoreRoomResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.restore_room(&caller, request.into_inner()).await)
     }
 
     async fn put_restore_notice(

@@ -193,6 +193,7 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         | Command::RoomReserve(_)
         | Command::RoomCreate(_)
         | Command::ConsumerRestore(_)
+        | Command::RoomRestore(_)
         | Command::PublishBatch(_)
         | Command::KeysClaim(_)
         | Command::MailSend(_)

@@ -229,6 +229,7 @@ mod tests {
             number: 300,
             headers,
             body: Bytes::copy_from_slice(body),
+            original: None,
         };
         Delivery { sequence: 7, time_ms: 1_709_210_096_789, entry: Some(delivery::Entry::Message(message)) }
     }

@@ -314,6 +314,7 @@ fn stored(request: &PublishRequest, number: u64, message: &OutgoingMessage) -> S
             request.producer_id.clone()
         },
         number,
+        original: None,
         headers: message.headers.clone(),
         body: message.body.clone(),
     }

@@ -9,12 +9,14 @@
 //! `apply` never refuses an id for lack of space, because the refusal would consume the producer's message number.
 //! Instead, a node slows the publishers down before it proposes their messages ([`Machine::takes_ids`]).
 
+use prost::Message as _;
+use unibus_proto::fields::{invalid, require};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
 use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow};
+use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow, RoomRow};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun};
+use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject, SavedId};
 use unibus_trust::mutants;
 
 use super::answers::{self, Answers, PriorAnswer};
@@ -205,19 +207,54 @@ impl ScopedId<'_> {
     /// schedules their expiry.
     pub(crate) fn remember(&self, step: &mut Step<'_>, row: &MessageIdRow) {
         for hash in self.hashes() {
-            rows::put(step.rows, &Key::MessageId(self.room, hash), row);
-
-            let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(self.room)).unwrap_or_default();
-            let key = Key::IdPage(self.room, ids.first_page + ids.count / IDS_PER_PAGE as u64);
-            let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
-            let hashes = [&page.hashes[..], &hash].concat().into();
-            let now = step.now();
-            rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: now });
-            ids.count += 1;
-            step.group.message_ids += 1;
-            save_id_summary(step, self.room, ids);
+            remember_hash(step, self.room, hash, row, step.now());
         }
     }
+}
+
+/// Stores `row` under a new hash, and schedules its expiry. Its lifetime counts from `stored_ms`.
+fn remember_hash(step: &mut Step<'_>, room: RoomId, hash: IdHash, row: &MessageIdRow, stored_ms: u64) {
+    rows::put(step.rows, &Key::MessageId(room, hash), row);
+
+    let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(room)).unwrap_or_default();
+    let key = Key::IdPage(room, ids.first_page + ids.count / IDS_PER_PAGE as u64);
+    let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
+    let hashes = [&page.hashes[..], &hash].concat().into();
+    rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: stored_ms.max(page.last_ms) });
+    ids.count += 1;
+    step.group.message_ids += 1;
+    save_id_summary(step, room, ids);
+}
+
+/// Makes a room remember the ids of a backup for the rest of their time. Ids that it knows stay as they are.
+pub(crate) fn restore_ids(
+    step: &mut Step<'_>,
+    (id, room): (RoomId, &RoomRow),
+    saved: &[SavedId],
+) -> Result<(), Reject> {
+    let parsed: Vec<_> = saved.iter().map(|saved| parse_saved_id(room, saved)).collect::<Result<_, _>>()?;
+    for ((hash, row), saved) in parsed.into_iter().zip(saved) {
+        if !rows::exists(step.rows, &Key::MessageId(id, hash)) {
+            remember_hash(step, id, hash, &row, saved.stored_ms.min(step.now()));
+        }
+    }
+    Ok(())
+}
+
+fn parse_saved_id(room: &RoomRow, saved: &SavedId) -> Result<(IdHash, MessageIdRow), Reject> {
+    let malformed = |why: &str| invalid(format!("restore a message id of {}: {why}; use another backup", room.subject));
+    let hash = saved.hash[..].try_into().map_err(|_| malformed("its hash does not have 16 bytes"))?;
+    let row = MessageIdRow::decode(saved.record.clone()).map_err(|_| malformed("its record cannot be decoded"))?;
+    let is_stored = |run: &PartRun| run.first_sequence.saturating_add(run.count.into()) <= room.next_sequence;
+    let is_valid_batch = |batch: &BatchProgress| {
+        (1..=batch.size).contains(&batch.stored)
+            && batch.last_sequence < room.next_sequence
+            && batch.runs.len() <= BATCH_SEQUENCE_RANGES_MAX
+            && batch.runs.iter().all(|run| run.count <= batch.stored && is_stored(run))
+    };
+    let is_valid = row.sequence < room.next_sequence && row.batch.as_ref().is_none_or(is_valid_batch);
+    require(is_valid, || malformed("it names messages that the room has not stored"))?;
+    Ok((hash, row))
 }
 
 /// Records in a batch's progress that its next message was stored at `sequence`.

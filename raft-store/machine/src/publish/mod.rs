@@ -42,6 +42,7 @@ use crate::publish::ids::{IdKind, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
+use crate::room::copy;
 use crate::room::files::{self, Amount};
 use crate::room::is_ephemeral;
 use crate::room::retention;
@@ -233,6 +234,11 @@ impl<'a> GroupPublisher<'a> {
             Ok(sealed) => sealed,
             Err(reject) => return self.reject_message(step, reject, digest),
         };
+        let sender = (self.ids.user.as_str(), self.ids.producer);
+        let original = match copy::check_original(step.group.feature_level, &self.room.row, sender, &message) {
+            Ok(original) => original,
+            Err(reject) => return self.reject_message(step, reject, digest),
+        };
         let upload = message.upload.filter(|upload| upload.id != 0 && step.has_uploads_level());
         if let Err(reject) = upload.map_or(Ok(()), |upload| self.check_upload(step, upload, &message)) {
             self.abandon_upload(step, upload);
@@ -256,7 +262,9 @@ impl<'a> GroupPublisher<'a> {
 
         self.room.pending_skips.record_message(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
         let is_part = message.part;
-        let sequence = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
+        let sequence =
+            self.appender.push_with_original(&mut self.room.row, step.now(), &self.sender, number, message, original);
+        copy::record_copied(&mut self.room.row, original);
         let room = (self.ids.room, &mut self.room.row);
         match upload {
             Some(upload) if is_part => {

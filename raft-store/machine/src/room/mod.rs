@@ -6,6 +6,7 @@ pub(crate) mod access;
 pub(crate) mod action;
 pub(crate) mod capacity;
 pub(crate) mod closing;
+pub(crate) mod copy;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;

@@ -13,7 +13,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::log::SegmentSealed;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, RoomRow, SegmentRow};
-use unibus_proto::v1::{Delivery, OutgoingMessage, Reject, StoredMessage, delivery};
+use unibus_proto::v1::{Delivery, Original, OutgoingMessage, Reject, StoredMessage, delivery};
 use unibus_trust::mutants;
 
 use crate::event::{Event, StoredDelivery};
@@ -37,8 +37,10 @@ const DELIVERY_PART_FIELD: u32 = 5;
 const MESSAGE_NUMBER_FIELD: u32 = 4;
 /// Protobuf field number of the headers in a `StoredMessage`.
 const MESSAGE_HEADERS_FIELD: u32 = 5;
-/// Protobuf field number of the body, which is the last field of a `StoredMessage`.
+/// Protobuf field number of the body in a `StoredMessage`.
 const MESSAGE_BODY_FIELD: u32 = 6;
+/// Protobuf field number of the original in a `StoredMessage`. Only this field follows the body.
+const MESSAGE_ORIGINAL_FIELD: u32 = 7;
 /// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
 const DELIVERY_OVERHEAD_BYTES: usize = 64;
 
@@ -111,13 +113,27 @@ impl Appender {
         number: u64,
         message: OutgoingMessage,
     ) -> Sequence {
+        self.push_with_original(room, at_ms, sender, number, message, None)
+    }
+
+    /// Like [`push_message`](Self::push_message), for a message that may be a copy from a backup.
+    pub(crate) fn push_with_original(
+        &mut self,
+        room: &mut RoomRow,
+        at_ms: u64,
+        sender: &Sender,
+        number: u64,
+        message: OutgoingMessage,
+        original: Option<Original>,
+    ) -> Sequence {
         let OutgoingMessage { headers, body, part, .. } = message;
         let field = if part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
         let body_bytes = if body.is_empty() { 0 } else { encoding::bytes::encoded_len(MESSAGE_BODY_FIELD, &body) };
         let length = sender.0.len()
             + number_field_len(MESSAGE_NUMBER_FIELD, number)
             + encoding::message::encoded_len_repeated(MESSAGE_HEADERS_FIELD, &headers)
-            + body_bytes;
+            + body_bytes
+            + original.map_or(0, |original| encoding::message::encoded_len(MESSAGE_ORIGINAL_FIELD, &original));
 
         let head = &mut self.head;
         head.clear();
@@ -135,6 +151,9 @@ impl Appender {
 
         self.buffer.extend_from_slice(&self.head);
         self.buffer.extend_from_slice(&body);
+        if let Some(original) = &original {
+            encoding::message::encode(MESSAGE_ORIGINAL_FIELD, original, &mut self.buffer);
+        }
         put_expires_ms(retention::expires_ms(at_ms, self.ttl_ms.unwrap_or_default()), &mut self.buffer);
         self.finish_entry(room, at_ms)
     }
@@ -281,7 +300,7 @@ mod tests {
             for (number, message) in (first..).zip(messages) {
                 let (device_id, producer_id, sequence) = (device_id.clone(), producer_id.clone(), room.next_sequence);
                 let OutgoingMessage { headers, body, part, .. } = message.clone();
-                let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body };
+                let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body, original: None };
                 let entry = if part { delivery::Entry::Part(stored) } else { delivery::Entry::Message(stored) };
                 let entry = Some(entry);
                 let mut wanted = BytesMut::from(&Delivery { sequence, time_ms: at_ms, entry }.encode_to_vec()[..]);

@@ -171,6 +171,7 @@ fn build_delivery(
         number,
         headers: message.headers,
         body: message.body,
+        original: None,
     };
     Delivery { sequence: 0, time_ms, entry: Some(delivery::Entry::Message(message)) }
 }

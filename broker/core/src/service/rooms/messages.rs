@@ -141,6 +141,7 @@ impl<E: Env> Service<E> {
         let (tag, is_question) = (request.request, request.first_number == PRODUCER_QUESTION);
         let mut ttl_ms = request.ttl_ms;
         if !is_question {
+            self.check_copy_is_complete(&permit, user, &request)?;
             let retention = permit.row.policy.and_then(|policy| policy.retention).unwrap_or_default();
             self.shards().check_clocks_allow_duration(permit.shard, retention.max_age_ms)?;
             ttl_ms = ttl_ms.saturating_add(self.shards().check_clocks_allow_duration(permit.shard, ttl_ms)?);

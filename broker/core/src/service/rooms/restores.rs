@@ -1,13 +1,19 @@
 //! The API with which clients recover after a restore of the cluster: where each room's timeline was cut, the signed
-//! restore notices, and restoring consumers.
+//! restore notices, and restoring one room with its consumers.
 
+use std::time::Duration;
+
+use unibus_machine::Machine;
+use unibus_machine::level::ROOM_COPIES_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
-use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, proposal::Command};
+use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, RoomRestore, proposal::Command};
 use unibus_proto::position::DatedHistory;
+use unibus_proto::v1::restore_room_request::Step;
 use unibus_proto::v1::{
-    FindCutRequest, FindCutResponse, ListRestoresResponse, PutRestoreNoticeRequest, PutRestoreNoticeResponse,
-    RestoreConsumerRequest, RestoreConsumerResponse,
+    FindCutRequest, FindCutResponse, ListRestoresResponse, PublishRequest, PutRestoreNoticeRequest,
+    PutRestoreNoticeResponse, RestoreConsumerRequest, RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse,
+    RoomCopy,
 };
 use unibus_raft_store::env::Env;
 use unibus_trust::mutants;
@@ -20,6 +26,8 @@ use crate::service::{Caller, Failure, Outcome, Service};
 const SIGNATURES_MAX: usize = 2;
 /// Size of the longest ECDSA signature with P-256 in ASN.1.
 const SIGNATURE_BYTES_MAX: usize = 72;
+/// Retry delay for a publisher whose room is being filled from a backup. Most copies take a few seconds.
+const COPY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns the time that the history of a position carries, or 0 if it is not dated.
 pub(super) fn time_in(history: u64) -> u64 {
@@ -32,6 +40,56 @@ pub(super) fn earlier_cut(restored: Option<u64>, rolled_back: Option<u64>) -> Op
 }
 
 impl<E: Env> Service<E> {
+    /// Carries out one step of filling a room from a backup. The caller must be an admin of the room, and also one of the
+    /// cluster if the copy restores the senders.
+    pub async fn restore_room(&self, caller: &Caller, request: RestoreRoomRequest) -> Outcome<RestoreRoomResponse> {
+        let permit =
+            self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
+        if request.step() == Step::Unspecified {
+            return Ok(RestoreRoomResponse { copy: permit.row.copy.clone() });
+        }
+        let (user, _) = caller.user()?;
+        let copy = RoomCopy { user: user.to_string(), ..request.copy.unwrap_or_default() };
+        if copy.restores_senders {
+            self.admin_permit(caller, "restore the senders of messages").await?;
+        }
+        if self.shards().served_level() < ROOM_COPIES_LEVEL {
+            let message =
+                format!("restore a room: the cluster is below feature level {ROOM_COPIES_LEVEL}; upgrade all nodes");
+            return Err(Failure::new(ErrorCode::VersionSkew, message));
+        }
+
+        let restore =
+            RoomRestore { room_id: permit.room.to_bytes(), step: request.step, copy: Some(copy), ids: request.ids };
+        self.shards().propose_and_see(permit.shard, Command::RoomRestore(restore)).await?;
+        let room = self.shards().group(permit.shard)?.view(|machine| machine.room(permit.room));
+        Ok(RestoreRoomResponse { copy: room.and_then(|room| room.copy) })
+    }
+
+    /// Makes a publisher wait while its room is being filled from a backup. The machine's refusal would be final.
+    pub(super) fn check_copy_is_complete(
+        &self,
+        permit: &Permit,
+        user: &Handle,
+        request: &PublishRequest,
+    ) -> Outcome<()> {
+        let waits = |machine: &Machine| {
+            machine.waits_for_copy(permit.room, user.as_str(), &request.producer_id, &request.messages)
+        };
+        // A stream keeps its permit, whose row may be older than the end of the copy.
+        if permit.row.copy.as_ref().is_none_or(|copy| copy.is_complete)
+            || !self.shards().group(permit.shard)?.view(waits)
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "publish: {} is being filled from a backup; wait for `unibusctl backup extract`, or repeat that command if \
+             it was interrupted",
+            permit.row.subject
+        );
+        Err(Failure::new(ErrorCode::RateLimited, message).after(COPY_RETRY_DELAY))
+    }
+
     /// Carries out one step of recreating a consumer with its saved state; the request names the step. The caller must
     /// be an admin of the room, and the consumer may belong to any user.
     pub async fn restore_consumer(
