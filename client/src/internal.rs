@@ -108,7 +108,7 @@ pub fn keep_protocol_headers(mut builder: PublisherBuilder) -> PublisherBuilder 
     builder
 }
 
-/// Like [`Unibus::request`], but sends nothing to a room for which `check` returns an error.
+/// Like [`Unibus::request_in_parts`], but sends nothing to a room for which `check` returns an error.
 ///
 /// The check costs no lookup: `check` gets the room as it was when the first request opened it. It may be called
 /// several times, and its last call is for the room that the reply comes from.
@@ -117,9 +117,10 @@ pub fn request_if<'a>(
     room: &'a str,
     check: &'a (dyn Fn(&Room) -> Result<(), Error> + Sync),
     question: Message,
-    patience: Duration,
+    options: crate::RequestOptions,
+    show: impl FnMut(&[u8]) + Send + 'a,
 ) -> BoxFuture<'a, Result<Reply, Error>> {
-    Box::pin(bus.request_if(room, check, question, patience, |_| {}))
+    Box::pin(bus.request_if(room, check, question, options, show))
 }
 
 /// Runs the future `calls` with a deadline for the retries of all RPCs in it. The deadline is the one that a fetch or a

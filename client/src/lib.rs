@@ -133,7 +133,7 @@ pub use read::page::PageStart;
 pub use read::reader::{Entry, Page, Reader};
 pub use read::subscribe::{Messages, Subscribe};
 pub use read::subscription::{Start, SubscribeOptions, Subscription};
-pub use request::protocol::{Reply, ServiceError};
+pub use request::protocol::{Reply, RequestOptions, ServiceError};
 pub use request::serve::{Request, Service};
 pub use rooms::AddedMember;
 pub use rooms::aftermath::EndReport;

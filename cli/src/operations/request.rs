@@ -1,6 +1,6 @@
 //! Sends a request to one of the programs that serve a room.
 
-use unibus_client::{Error, Reason, Received};
+use unibus_client::{Error, Reason, Received, RequestOptions};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
@@ -11,12 +11,19 @@ use crate::operations::Context;
 use crate::session::bus;
 
 /// Sends `question` to a replier in `room`, and returns the reply. `show` is called with each part of the reply as it
-/// arrives. A reply that reports a failure is an error.
-pub async fn request(cx: &Context, room: &Subject, question: Vec<u8>, show: impl FnMut(&[u8])) -> Result<Received> {
+/// arrives. A reply that reports a failure is an error. With `fail_fast`, the request does not wait for a replier to start.
+pub async fn request(
+    cx: &Context,
+    room: &Subject,
+    question: Vec<u8>,
+    fail_fast: bool,
+    show: impl FnMut(&[u8]),
+) -> Result<Received> {
     let step = format!("request to {room}");
     SizeLimit::MESSAGE.check(&question).map_err(|failure| failure.during(&step))?;
     let bus = bus(cx.client.clone())?;
-    let ask = Box::pin(bus.request_in_parts(room.as_str(), question, cx.global.timeout, show));
+    let options = RequestOptions::from(cx.global.timeout).fail_fast(fail_fast);
+    let ask = Box::pin(bus.request_in_parts(room.as_str(), question, options, show));
     let reply = tokio::select! {
         reply = ask => reply,
         () = interrupted() => return Err(Failure::interrupted()),
@@ -40,7 +47,9 @@ fn with_request_remedy(failure: Failure, room: &Subject) -> Failure {
             "create an ephemeral room with `unibusctl room create SUBJECT --ephemeral`, and use it for `reply` and \
              `request`",
         ),
-        Ok(ErrorCode::Overloaded) => failure.remedy(format!("start a replier with: unibusctl reply {room} -- COMMAND")),
+        Ok(ErrorCode::NoReplier | ErrorCode::Overloaded) => {
+            failure.remedy(format!("start a replier with: unibusctl reply {room} -- COMMAND"))
+        }
         _ => failure,
     }
 }

@@ -37,7 +37,7 @@ fn workers_questions_and_files() {
     assert_eq!(gate.post(&format!("{workers}/settle"), "{\"dnoe\":[1]}").code(400), "INVALID");
     assert_eq!(gate.post("/rooms/ops.jobs/consumers/nobody/fetch", "").code(404), "CONSUMER_NOT_FOUND");
 
-    assert_eq!(gate.post("/rooms/rpc.echo/ask?wait=1s", "anybody?").code(503), "OVERLOADED");
+    assert_eq!(gate.post("/rooms/rpc.echo/ask?wait=60s&fail_fast=true", "anybody?").code(503), "NO_REPLIER");
     let mut replier = node.spawn(&["reply", "rpc.echo", "--count", "1", "--", "tr", "a-z", "A-Z"]);
     let reply = gate.post("/rooms/rpc.echo/ask?wait=30s", "hello").json(200);
     assert_eq!((&reply["text"], &reply["failed"]), (&"HELLO".into(), &false.into()));

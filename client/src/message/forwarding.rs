@@ -2,7 +2,7 @@
 
 use prost::Message as _;
 use unibus_proto::message_signature;
-use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO};
+use unibus_proto::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, UNDELIVERED};
 use unibus_proto::state::PROOF_HEADER;
 use unibus_proto::v1::Blob;
 
@@ -40,6 +40,6 @@ impl Message {
         // Outside of a request, this header addresses a user.
         let is_request = self.headers.iter().any(|header| header.name == REQUEST);
         let message = if is_request { self.without(&[TO]) } else { self };
-        message.without(&[ASK, OFFER, REQUEST, REPLY, PART, OFFSET, INVITE, DIRECT, BUSY, PROOF_HEADER])
+        message.without(&[ASK, OFFER, REQUEST, REPLY, PART, OFFSET, INVITE, DIRECT, BUSY, UNDELIVERED, PROOF_HEADER])
     }
 }

@@ -13,19 +13,23 @@ use tokio::sync::mpsc;
 use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, RequestId, RequesterId, RoomId};
-use unibus_proto::limits::REQUEST_TIMEOUT_DEFAULT;
-use unibus_proto::request::{ASK, DIRECT, REQUEST, Selector, is_marked};
+use unibus_proto::request::{ASK, DIRECT, REQUEST, Selector, UNDELIVERED, is_marked};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::Room;
+use unibus_proto::v1::{FindReplierRequest, FindReplierResponse, Room};
 
 use super::protocol::{
-    Invitations, ProtocolMessage, RequestTransport, is_mere_loss, parse_protocol_message, perform_request,
+    Invitations, ProtocolMessage, ReplierLookup, RequestOptions, RequestTransport, is_mere_loss,
+    parse_protocol_message, perform_request,
 };
 use crate::bus::{Unibus, parse_room_id, parse_subject, single_room_filter};
 use crate::e2e::{Opener, Refusal};
 use crate::transport::link::CallWatchdog;
+use crate::transport::nodes::Target;
 use crate::transport::platform::{SharedPlatform, random, timeout};
-use crate::{Client, Error, ErrorCode, Item, Message, Received, Reply, RoomPublisher, Subscription, in_same_trace};
+use crate::transport::unary::unary;
+use crate::{
+    Client, Error, ErrorCode, Item, Message, Received, Reply, RoomKey, RoomPublisher, Subscription, in_same_trace,
+};
 
 /// Time without a request after which a requester closes its publisher and subscription for a room. In a stored room,
 /// an open subscription receives all messages.
@@ -35,6 +39,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of devices with unreadable requests that a listener remembers.
 const UNREADABLE_DEVICES_MAX: usize = 1_024;
+
+unary!(read find_replier, "MessageService/FindReplier", FindReplierRequest, FindReplierResponse);
 
 type OpeningChannel = BoxFuture<'static, Result<Arc<RequestChannel>, Error>>;
 
@@ -86,6 +92,7 @@ struct RunningRequest {
 /// Receives and decrypts those messages of a room that belong to the request protocol.
 pub(super) struct Listener {
     room: RoomId,
+    own_device: DeviceId,
     subscription: Subscription,
     opener: Opener,
     /// The callback that is told about requests that cannot be decrypted or verified.
@@ -102,14 +109,15 @@ type UnreadableObserver = Box<dyn FnMut(&Received, Error) + Send>;
 
 #[compiled_once]
 impl Unibus {
-    /// Sends a request to one free replier of a room, and returns its answer. The whole call takes at most `timeout`,
-    /// or 10 s with `None`. Any number of requests may run at the same time. The first request to a room opens a publisher and a
-    /// subscription, which goes on if that request times out. Later requests reuse both, until the room has had no
-    /// request for a minute.
+    /// Sends a request to one free replier of a room, and returns its answer. `options` is the timeout of the whole
+    /// call, `None` for 10 s, or [`RequestOptions`]. Any number of requests may run at the same time. The first request
+    /// to a room opens a publisher and a subscription, which goes on if that request times out. Later requests reuse
+    /// both, until the room has had no request for a minute.
     ///
     /// The error is `SERVICE_FAILED`, with a [reason](Error::service_error), if the service's handler has failed.
-    /// It is `OVERLOADED` or `UNREACHABLE` if no replier got the request in time, in which case nothing
-    /// happened, and `OUTCOME_UNKNOWN` if a replier may have taken it but did not answer in time. It is `INVALID` if
+    /// It is `NO_REPLIER` if nobody serves the room, and `OVERLOADED` or `UNREACHABLE` if no replier got the request in
+    /// time for another reason. In these cases nothing happened.
+    /// It is `OUTCOME_UNKNOWN` if a replier may have taken it but did not answer in time, `INVALID` if
     /// the room has consumers, and `DISK_FULL` if the room stays full.
     ///
     /// Cancel safe for other requests. A replier may still carry out the cancelled request.
@@ -125,9 +133,9 @@ impl Unibus {
         &self,
         room: &str,
         question: impl Into<Message>,
-        timeout: impl Into<Option<Duration>>,
+        options: impl Into<RequestOptions>,
     ) -> Result<Reply, Error> {
-        self.request_in_parts(room, question, timeout, |_| {}).await
+        self.request_in_parts(room, question, options, |_| {}).await
     }
 
     /// Like [`request`](Self::request), but passes each new part of the answer to `show` as it arrives, if the replier
@@ -146,11 +154,10 @@ impl Unibus {
         &self,
         room: &str,
         question: impl Into<Message>,
-        timeout: impl Into<Option<Duration>>,
+        options: impl Into<RequestOptions>,
         show: impl FnMut(&[u8]),
     ) -> Result<Reply, Error> {
-        let patience = timeout.into().unwrap_or(REQUEST_TIMEOUT_DEFAULT);
-        self.request_if(room, |_| Ok(()), question.into(), patience, show).await?.require_success()
+        self.request_if(room, |_| Ok(()), question.into(), options.into(), show).await?.require_success()
     }
 
     /// Like [`request_in_parts`](Self::request_in_parts), but sends nothing to a room that `check` refuses, and
@@ -160,9 +167,10 @@ impl Unibus {
         room: &str,
         check: impl Fn(&Room) -> Result<(), Error>,
         question: Message,
-        patience: Duration,
+        options: RequestOptions,
         mut show: impl FnMut(&[u8]),
     ) -> Result<Reply, Error> {
+        let patience = options.timeout;
         let core = &self.client.core;
         let ends = core.platform.now().saturating_add(patience);
         let subject = parse_subject(room)?;
@@ -178,7 +186,7 @@ impl Unibus {
             };
             check(channel.publisher.room())?;
             let mut call = RunningRequest { channel, attempt: None, heard_early: None };
-            let reply = Box::pin(perform_request(&mut call, question.clone(), ends, patience, &mut show)).await;
+            let reply = Box::pin(perform_request(&mut call, question.clone(), ends, options, &mut show)).await;
 
             // The room may have been replaced since the channel was opened.
             let may_repeat = is_reused && reply.as_ref().is_err_and(|error| error.outcome == Outcome::None);
@@ -421,6 +429,16 @@ impl RequestTransport for RunningRequest {
         }
     }
 
+    fn replier_lookup(&self) -> ReplierLookup {
+        let core = self.channel.client.core.clone();
+        let room = self.channel.id;
+        Box::new(move || {
+            let core = core.clone();
+            let request = FindReplierRequest { room: Some(RoomKey::Id(room).wire()) };
+            Box::pin(async move { Ok(core.find_replier(&core.target(Target::Any), request).await?.is_served) })
+        })
+    }
+
     fn is_downloading(&self) -> bool {
         self.channel.state.lock().watch.as_ref().is_some_and(CallWatchdog::is_downloading)
     }
@@ -436,7 +454,16 @@ impl Listener {
         let opener = Opener::new(bus.keys());
         let filter = single_room_filter(subject);
         let subscription = bus.client.subscribe_as(&filter, selector).await?;
-        Ok(Self { room, subscription, opener, on_unreadable: None, invitations: None, unreadable: BTreeSet::new() })
+        let own_device = bus.client.core.identity.device_id();
+        Ok(Self {
+            room,
+            own_device,
+            subscription,
+            opener,
+            on_unreadable: None,
+            invitations: None,
+            unreadable: BTreeSet::new(),
+        })
     }
 
     /// Returns the next readable message that belongs to a request. Not cancel safe.
@@ -449,6 +476,17 @@ impl Listener {
             if let (Item::Roster(_), Some(invitations)) = (&item, &self.invitations) {
                 invitations.clear();
             }
+            // A node makes this notice, so it is not encrypted. No other member can send under this device's id.
+            let item = match item {
+                Item::Message(notice) if notice.header(UNDELIVERED).is_some() => {
+                    let is_own = notice.device == self.own_device && notice.room_id == self.room;
+                    match parse_protocol_message(notice) {
+                        Some(heard @ (UNDELIVERED, ..)) if is_own => return Ok(heard),
+                        _ => continue,
+                    }
+                }
+                item => item,
+            };
             match self.opener.open_unboxed(item).await {
                 Ok((Item::Message(message), None)) if message.room_id == self.room => {
                     self.unreadable.remove(&message.device);

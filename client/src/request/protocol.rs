@@ -13,9 +13,9 @@
 //!
 //! A reply with `unibus-invite` lets the requester skip steps 1 and 2 once, with `unibus-direct` on its next question.
 //! If the replier refuses a question with `unibus-busy`, the requester searches again under a new id. It also does so
-//! if a node rejects the first copy of a direct question, because the replier is no longer subscribed. All ids of a
-//! requester begin with the same eight bytes, by which nodes select its messages in an ephemeral room. The other
-//! eight count its requests: see [`super::forgotten`].
+//! if no copy of its question has reached anybody, because the nodes have rejected each, or returned it with
+//! `unibus-undelivered`. All ids of a requester begin with the same eight bytes, by which nodes select its messages in
+//! an ephemeral room. The other eight count its requests: see [`super::forgotten`].
 //!
 //! Nodes may defer their acknowledgements of a direct question and of a reply with an invitation, which then cost no
 //! packets of their own. Refusals always arrive at once.
@@ -28,15 +28,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{DeviceId, ProducerId, RequestId};
+use unibus_proto::limits::REQUEST_TIMEOUT_DEFAULT;
 use unibus_proto::reason::phrase::ROOM_HAS_CONSUMERS;
 use unibus_proto::request::{
-    ASK, BUSY, DEFERRAL_MAX, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, is_marked, kind,
+    ASK, BUSY, DEFERRAL_MAX, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO, UNDELIVERED, is_marked, kind,
 };
 use unibus_proto::subject::Subject;
 
@@ -52,6 +55,9 @@ const ASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration:
 /// The first and the longest pause before an unanswered request is sent again to its replier. Each pause is twice the
 /// previous one, and the expected travel time of an answer is added.
 const QUESTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Time before its timeout at which a request that has no offer asks a node whether the room is served at all. It leaves
+/// the node time to answer.
+const DIAGNOSIS_LEAD: Duration = Duration::from_secs(1);
 /// Time for which a replier's offer to handle a request is valid. A requester that has not taken it by then has taken
 /// another one, or is gone.
 pub(crate) const OFFER_LIFETIME: Duration = Duration::from_millis(200);
@@ -80,6 +86,48 @@ pub(crate) const FINISHED_REQUESTS_KEPT: usize = 65_536;
 
 /// A received message of the request protocol: its kind, the id of its request, and the message itself.
 pub(crate) type ProtocolMessage = (&'static str, RequestId, Received);
+
+/// The options of a request. A `Duration` converts to the options with that timeout, and `None` to the defaults.
+///
+/// ```
+/// let options = unibus_client::RequestOptions::from(std::time::Duration::from_secs(60)).fail_fast(true);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestOptions {
+    pub(super) timeout: Duration,
+    fails_fast: bool,
+}
+
+impl RequestOptions {
+    /// Sets whether the request fails with `NO_REPLIER` as soon as nobody serves the room. By default, it waits for a
+    /// replier until its timeout, and so outlasts the restart of a service. It waits for a busy replier in any case.
+    ///
+    /// ```
+    /// let options = unibus_client::RequestOptions::default().fail_fast(true);
+    /// ```
+    #[must_use]
+    pub fn fail_fast(self, fails_fast: bool) -> Self {
+        Self { fails_fast, ..self }
+    }
+}
+
+impl Default for RequestOptions {
+    fn default() -> Self {
+        REQUEST_TIMEOUT_DEFAULT.into()
+    }
+}
+
+impl From<Duration> for RequestOptions {
+    fn from(timeout: Duration) -> Self {
+        Self { timeout, fails_fast: false }
+    }
+}
+
+impl From<Option<Duration>> for RequestOptions {
+    fn from(timeout: Option<Duration>) -> Self {
+        timeout.map_or_else(Self::default, Self::from)
+    }
+}
 
 /// The answer to a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -202,7 +250,7 @@ pub(crate) fn is_mere_loss(error: &Error) -> bool {
     error.is_transient() || error.outcome == Outcome::Unknown
 }
 
-/// Returns true if a message was certainly sent nowhere, as is a direct question whose replier is gone.
+/// Returns true if a message was certainly sent nowhere, as is a question whose replier is gone.
 fn is_turned_away(error: &Error) -> bool {
     error.code == ErrorCode::Overloaded && error.outcome == Outcome::None
 }
@@ -254,6 +302,9 @@ impl Invitations {
     }
 }
 
+/// Asks a node whether any program serves a room.
+pub(crate) type ReplierLookup = Box<dyn Fn() -> BoxFuture<'static, Result<bool, Error>> + Send + Sync>;
+
 /// The means by which a requester sends and receives the messages of one request. The publisher and subscription behind
 /// it may belong to that requester alone, or be shared with other requests.
 pub(crate) trait RequestTransport {
@@ -266,6 +317,8 @@ pub(crate) trait RequestTransport {
     async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error>;
     /// Returns the next message of the protocol, or `None` if none arrives by `until`.
     async fn receive_message(&mut self, until: Duration) -> Result<Option<ProtocolMessage>, Error>;
+    /// Returns a function that asks a node whether any program serves the room.
+    fn replier_lookup(&self) -> ReplierLookup;
     /// Returns whether a message is still being downloaded.
     fn is_downloading(&self) -> bool;
     /// Returns the nodes' refusal if a full room or disk is holding the requester's messages back.
@@ -273,7 +326,8 @@ pub(crate) trait RequestTransport {
 }
 
 /// Sends a message at growing intervals until `wants` accepts an answer to the same request, and returns that answer.
-/// Returns `None` if none arrives by the deadline `ends`. Fails if the first copy of a direct question is turned away.
+/// Returns `None` if none arrives by the deadline `ends`. If no copy of a question has reached anybody, it returns
+/// the node's last notice, or fails with its last rejection.
 async fn send_until_answered(
     exchange: &mut impl RequestTransport,
     (kind, id, message): (&'static str, RequestId, Message),
@@ -284,20 +338,22 @@ async fn send_until_answered(
     let platform = exchange.platform().clone();
     let is_direct = is_marked(&message.headers, DIRECT, id);
     let mut is_due = true;
-    let mut may_have_run = false;
-    let failure = |error: Error, may_have_run: bool| if may_have_run { error.unanswered() } else { error };
+    // The number of the question's copies that may have reached the replier.
+    let mut copies: u32 = 0;
+    let failure = |error: Error, copies: u32| if copies > 0 { error.unanswered() } else { error };
     while platform.now() < ends {
         let begun = platform.now();
         let mut is_lost = false;
         if is_due {
             let said = exchange.send_message(kind, id, message.clone());
-            match timeout(&platform, ends.saturating_sub(begun), said).await {
-                Some(Err(error)) if is_direct && !may_have_run && is_turned_away(&error) => return Err(error),
-                Some(Err(error)) if !is_mere_loss(&error) => return Err(failure(error, may_have_run)),
-                Some(Err(_)) => is_lost = true,
-                Some(Ok(())) | None => {}
+            let error = timeout(&platform, ends.saturating_sub(begun), said).await.and_then(Result::err);
+            let is_rejected = error.as_ref().is_some_and(is_turned_away);
+            match error {
+                Some(error) if kind == REQUEST && is_rejected && copies == 0 => return Err(error),
+                Some(error) if !is_mere_loss(&error) => return Err(failure(error, copies)),
+                error => is_lost = error.is_some(),
             }
-            may_have_run = kind == REQUEST;
+            copies += u32::from(kind == REQUEST && !is_rejected);
         }
         // Neither a deferred acknowledgement nor the wait for one from a failed node measures the way to the replier.
         let latency = match (is_direct, is_lost) {
@@ -308,9 +364,11 @@ async fn send_until_answered(
         // The receiver of a large message needs about as long for it as the sender did.
         let again = ends.min(begun + latency + pause + estimate_travel_time(latency).max(latency));
         while let Some((kind, of, heard)) =
-            exchange.receive_message(again).await.map_err(|error| failure(error, may_have_run))?
+            exchange.receive_message(again).await.map_err(|error| failure(error, copies))?
         {
-            if of == id && wants(kind, &heard) {
+            let is_returned = of == id && kind == UNDELIVERED && copies > 0;
+            copies -= u32::from(is_returned);
+            if is_returned && copies == 0 || of == id && wants(kind, &heard) {
                 return Ok(Some((kind, id, heard)));
             }
         }
@@ -322,14 +380,15 @@ async fn send_until_answered(
 }
 
 /// Performs a whole request: finds a replier, sends the question, and waits for the answer until the deadline `ends`.
-/// `patience` is the request's timeout, and `show` gets the parts of the answer.
+/// `show` gets the parts of the answer.
 pub(crate) async fn perform_request(
     exchange: &mut impl RequestTransport,
     question: Message,
     ends: Duration,
-    patience: Duration,
+    options: RequestOptions,
     mut show: impl FnMut(&[u8]),
 ) -> Result<Reply, Error> {
+    let patience = options.timeout;
     let question = question.without_routing().without(&[FAILED]);
     let now = exchange.platform().now_with_suspensions();
     let mut inviter = if patience >= DIRECT_TIMEOUT_MIN { exchange.invitations().take(now) } else { None };
@@ -337,14 +396,14 @@ pub(crate) async fn perform_request(
         let id = exchange.begin_attempt();
         let replier = match inviter.take() {
             Some(replier) => replier,
-            None => find_replier(exchange, id, ends, patience).await?,
+            None => find_replier(exchange, id, ends, options).await?,
         };
         let is_direct = replier.has_invited;
         let producer = replier.producer;
         match send_question(exchange, (id, replier), question.clone(), ends, patience, &mut show).await {
             Ok(Some(reply)) => return Ok(reply),
             Ok(None) => {}
-            Err(error) if is_direct && is_turned_away(&error) => exchange.invitations().forget(producer),
+            Err(error) if is_turned_away(&error) => exchange.invitations().forget(producer),
             // The question may fit the limits without the header of a direct one.
             Err(error) if is_direct && error.code == ErrorCode::Invalid && error.outcome == Outcome::None => {}
             Err(error) => return Err(error),
@@ -357,11 +416,29 @@ async fn find_replier(
     exchange: &mut impl RequestTransport,
     id: RequestId,
     ends: Duration,
-    patience: Duration,
+    options: RequestOptions,
 ) -> Result<Addressee, Error> {
-    let offer =
-        send_until_answered(exchange, (ASK, id, Message::default()), ASK_BACKOFF, ends, |kind, _| kind == OFFER)
-            .await?;
+    let platform = exchange.platform().clone();
+    let lookup = exchange.replier_lookup();
+    let mut is_unserved = false;
+    let watch = async {
+        if options.fails_fast {
+            wait_until_unserved(&platform, &lookup).await;
+            is_unserved = true;
+            return;
+        }
+        let left = ends.saturating_sub(platform.now());
+        platform.sleep(left - DIAGNOSIS_LEAD.min(left / 2)).await;
+        is_unserved = lookup().await == Ok(false);
+        pending().await
+    };
+    let ask = (ASK, id, Message::default());
+    let offer = tokio::select! {
+        biased;
+        offer = send_until_answered(exchange, ask, ASK_BACKOFF, ends, |kind, _| kind == OFFER) => offer?,
+        () = watch => None,
+    };
+
     // No question can follow an offer that comes at the last moment.
     let offer = offer.filter(|_| exchange.platform().now() < ends);
     let replier = offer.map(|(_, _, Received { user, device, producer, .. })| Addressee {
@@ -374,16 +451,32 @@ async fn find_replier(
         if let Some(refusal) = exchange.no_space_error() {
             return refusal;
         }
+        if is_unserved {
+            return Error::new(
+                ErrorCode::NoReplier,
+                "no program serves the requests of this room, so none got the request",
+            );
+        }
         let message = format!(
-            "no replier offered to answer the request within {patience:?}: either no program is serving requests in \
-             this room, or all of them are busy, or the timeout is too short for the network, or the cluster is \
-             unavailable; start a replier, or raise the timeout"
+            "no replier offered to answer the request within {:?}: either all of them are busy, or the timeout is too \
+             short for the network, or the cluster is unavailable; start another replier, or raise the timeout",
+            options.timeout
         );
         Error::new(ErrorCode::Overloaded, message)
     })
 }
 
-/// Sends the question to a replier, and waits for its answer until `ends`. Returns `None` if the replier refuses.
+/// Waits until a node says that nobody serves the room. It keeps asking, because the last replier may end meanwhile.
+async fn wait_until_unserved(platform: &SharedPlatform, lookup: &ReplierLookup) {
+    let mut pause = ASK_BACKOFF.0;
+    while lookup().await != Ok(false) {
+        platform.sleep(pause).await;
+        pause = ASK_BACKOFF.1.min(2 * pause);
+    }
+}
+
+/// Sends the question to a replier, and waits for its answer until `ends`. Returns `None` if the replier refuses,
+/// or the nodes return the question.
 async fn send_question(
     exchange: &mut impl RequestTransport,
     (id, replier): (RequestId, Addressee),
@@ -421,7 +514,7 @@ async fn send_question(
         Error::outcome_unknown(format_args!("{user} offered to answer, but did not reply within {patience:?}{cause}"))
     })?;
 
-    if kind == BUSY {
+    if kind != REPLY {
         exchange.invitations().forget(producer);
         return Ok(None);
     }

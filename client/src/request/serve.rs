@@ -130,7 +130,7 @@ impl Service {
     ///
     /// If the process ends within that second, without [stopping](Self::run_until) the service or
     /// [closing](Unibus::close) the bus, a direct request may end with `OUTCOME_UNKNOWN`. It finds another replier
-    /// once the nodes have seen the connection close, unless the room has a subscriber that reads all messages.
+    /// if the connection has closed before its node wrote the question, unless a subscriber reads all messages.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use unibus_client::e2e::KeyStore;
 use unibus_client::proto::code::Outcome;
 use unibus_client::proto::v1::Room;
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Request, ServiceError, Unibus, internal};
+use unibus_client::{Client, ClientConfig, Error, ErrorCode, Request, RequestOptions, ServiceError, Unibus, internal};
 
 use crate::fake::{Cluster, FakePlatform, alice};
 
@@ -113,6 +113,31 @@ async fn says_whether_anybody_has_the_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_request_that_fails_fast_gives_up_before_its_timeout() {
+    let cluster = Cluster::new();
+    let bus = connect(&cluster).await;
+    let hurried = RequestOptions::from(PATIENCE).fail_fast(true);
+    let fails = async |options: RequestOptions| {
+        let started = Instant::now();
+        let error = bus.request(ROOM, "hello", options).await.unwrap_err();
+        assert_eq!(error.outcome, Outcome::None, "{error}");
+        (error.code, started.elapsed().as_secs())
+    };
+    assert_eq!(fails(hurried).await, (ErrorCode::Overloaded, PATIENCE.as_secs()), "the repliers are busy");
+
+    cluster.lock().is_unserved = true;
+    assert_eq!(fails(hurried).await, (ErrorCode::NoReplier, 0));
+    assert_eq!(fails(PATIENCE.into()).await, (ErrorCode::NoReplier, PATIENCE.as_secs()));
+
+    let restart = async {
+        tokio::time::sleep(PATIENCE / 2).await;
+        tokio::spawn(serve(cluster.client().await, Worked::default()));
+    };
+    let (reply, ()) = tokio::join!(bus.request(ROOM, "hello", PATIENCE), restart);
+    assert_eq!(reply.unwrap().message.body, "HELLO");
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_timeout_of_a_first_request_holds_in_an_outage() {
     let cluster = Cluster::new();
     let bus = Unibus::with_store(cluster.client().await, KeyStore::in_memory());
@@ -151,11 +176,12 @@ async fn the_room_of_a_request_is_checked_without_a_lookup() {
     bus.request("ops.log", "first", PATIENCE).await.unwrap();
 
     let room_reads = cluster.lock().room_reads;
-    internal::request_if(&bus, "ops.log", &|_| Ok(()), "second".into(), PATIENCE).await.unwrap();
+    internal::request_if(&bus, "ops.log", &|_| Ok(()), "second".into(), PATIENCE.into(), |_| {}).await.unwrap();
     assert_eq!(cluster.lock().room_reads, room_reads);
 
     let refuse = |_: &Room| Err(Error::new(ErrorCode::RoomClosed, "another room"));
-    let error = internal::request_if(&bus, "ops.log", &refuse, "third".into(), PATIENCE).await.unwrap_err();
+    let error =
+        internal::request_if(&bus, "ops.log", &refuse, "third".into(), PATIENCE.into(), |_| {}).await.unwrap_err();
     assert_eq!(error.code, ErrorCode::RoomClosed);
     assert_eq!(worked.lock().keys().collect::<Vec<_>>(), ["first", "second"]);
 }

@@ -13,8 +13,8 @@ use crate::base::parse;
 /// publish to the room may reply, and `--json` shows which user replied. `--timeout` sets how long to wait for the
 /// reply.
 ///
-/// The exit code is 1 if the replier reported a failure, 5 if no replier was free and the request was not handled, and
-/// 6 if a replier took the request but did not reply in time.
+/// The exit code is 1 if the replier reported a failure, 5 if the request was not handled because nobody serves the
+/// room (NO_REPLIER) or no replier was free, and 6 if a replier took the request but did not reply in time.
 ///
 /// Use a room that does not store messages (`room create --ephemeral`). The command refuses a room that stores messages
 /// and has consumers (work queues), because the consumers' workers would process the request as a job.
@@ -34,6 +34,9 @@ pub struct RequestArgs {
     /// To send a body that looks like an option, or the body `-` itself, put `--` before it.
     #[arg(allow_negative_numbers = true)]
     pub body: Option<String>,
+    /// Fail at once if nobody serves the room, instead of waiting for a replier until the timeout
+    #[arg(long)]
+    pub fail_fast: bool,
     /// Options that trim the body or keep its final newline.
     #[command(flatten)]
     pub reading: InputArgs,

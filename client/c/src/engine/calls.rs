@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::{Value, json};
-use unibus_client::proto::limits::REQUEST_TIMEOUT_DEFAULT;
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::testing::Sandbox;
-use unibus_client::{Error, RoomSettings, Unibus, internal};
+use unibus_client::{Error, RequestOptions, RoomSettings, Unibus, internal};
 
 use super::consumers::{DeadLetterListing, DeadLetterSelection};
 use super::destination::room_id_text;
@@ -107,15 +106,21 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         Call::AddMember { room, user, role } => add_member(bus?, &room, &user, role.into()).await?,
         Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
-        Call::Request { to, headers, timeout_ms } => {
+        Call::Request { to, headers, timeout_ms, fail_fast, in_parts } => {
             let is_encrypted = AtomicBool::new(true);
             let check = |room: &Room| {
                 is_encrypted.store(room.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
                 to.check(room)
             };
             let question = trace.attach(build_message(headers, body));
-            let timeout = timeout_ms.map_or(REQUEST_TIMEOUT_DEFAULT, Duration::from_millis);
-            let reply = internal::request_if(bus?, &to.room, &check, question, timeout).await?;
+            let options =
+                RequestOptions::from(timeout_ms.map(Duration::from_millis)).fail_fast(fail_fast == Some(true));
+            let show = |part: &[u8]| {
+                if in_parts == Some(true) && !part.is_empty() {
+                    context.replies.push_item(Frame::of(&json!({ "part": true })).with_body(part.to_vec().into()));
+                }
+            };
+            let reply = internal::request_if(bus?, &to.room, &check, question, options, show).await?;
             let encrypted = is_encrypted.into_inner();
             let value = json!({ "message": MessageInfo::of(&reply.message, encrypted, None), "failed": reply.failed });
             return Ok(Frame::of(&value).with_body(reply.message.body));

@@ -12,22 +12,25 @@ use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot, watch};
 use unibus_client::internal::{self, Claim};
 use unibus_client::proto::id::RoomId;
-use unibus_client::proto::limits::CONTENT_BYTES_DEFAULT;
+use unibus_client::proto::limits::{BODY_BYTES_MAX, CONTENT_BYTES_DEFAULT};
 use unibus_client::proto::warning::{Warning, WarningCode};
 use unibus_client::{
-    Error, ErrorCode, Job, JobError, Message, Notice, Received, Service, ServiceError, Unibus, Worker, WorkerEvent,
+    Error, ErrorCode, Job, JobError, Message, Notice, Received, Request, Service, ServiceError, Unibus, Worker,
+    WorkerEvent,
 };
 
 use super::destination::Destination;
 use super::reply::{Frame, MessageInfo, Replies, describe_error};
 use super::request::{Input, Outcome, Settle, Work, build_message};
-use super::{Context, Shared, connection, locked};
+use super::{Context, Shared, connection, invalid_error, locked};
 
 /// An engine's table of the jobs and requests whose handlers are running in the host, by task number.
 #[derive(Default)]
 pub struct OpenTasks {
     last: AtomicU64,
     open: Mutex<BTreeMap<u64, oneshot::Sender<(Settle, Bytes)>>>,
+    /// The parts that the handlers of the open requests have made so far, joined.
+    answers: Mutex<BTreeMap<u64, watch::Sender<Vec<u8>>>>,
     /// The claims of the jobs that the host will settle even if they are abandoned, each with its worker's number.
     claims: Mutex<BTreeMap<u64, (u64, Arc<Claim>)>>,
     /// Each running service holds a receiver, so that `close` can wait for them all.
@@ -38,6 +41,14 @@ impl OpenTasks {
     /// Returns a number that no other task of the engine has.
     pub fn next_task_number(&self) -> u64 {
         self.last.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Appends a part to the answer of a request. The part is ignored if nothing waits for that answer any more.
+    pub fn add_part(&self, task: u64, part: Bytes) {
+        if let Some(answer) = locked(&self.answers).get(&task).filter(|answer| answer.borrow().len() <= BODY_BYTES_MAX)
+        {
+            answer.send_modify(|answer| answer.extend_from_slice(&part));
+        }
     }
 
     /// Passes the result of a job or request from the host program's handler to the worker or service that waits for
@@ -88,6 +99,7 @@ struct AbandonGuard<'a>(&'a TaskSender, u64);
 impl Drop for AbandonGuard<'_> {
     fn drop(&mut self) {
         let Self(host, task) = self;
+        locked(&host.shared.open_tasks.answers).remove(task);
         if locked(&host.shared.open_tasks.open).remove(task).is_some() {
             host.replies.push_item(Frame::of(&json!({ "abandoned": task })));
         }
@@ -155,15 +167,49 @@ impl TaskSender {
         }
     }
 
-    async fn answer_in_host(self, request: Received) -> Result<Message, ServiceError> {
+    async fn answer_in_host(self, request: Request) -> Result<Message, ServiceError> {
         let task = self.shared.open_tasks.next_task_number();
-        let encrypted = self.shared.is_encrypted(request.room_id).await;
-        let item = json!({ "task": task, "message": MessageInfo::of(&request, encrypted, None), "deliveries": 1 });
-        match self.run_task_in_host(task, Frame::of(&item).with_body_of(&request)).await {
-            (Settle { outcome: Outcome::Done, headers, .. }, body) => Ok(build_message(headers, body)),
-            (Settle { reason, .. }, _) => Err(ServiceError::new(reason)),
+        let question = &request.message;
+        let encrypted = self.shared.is_encrypted(question.room_id).await;
+        let item = json!({ "task": task, "message": MessageInfo::of(question, encrypted, None), "deliveries": 1 });
+        let (sender, mut parts) = watch::channel(Vec::new());
+        locked(&self.shared.open_tasks.answers).insert(task, sender);
+
+        let (settle, rest) = tokio::select! {
+            biased;
+            settled = self.run_task_in_host(task, Frame::of(&item).with_body_of(question)) => settled,
+            () = show_until_too_large(&request, &mut parts) => {
+                let reason = format!("the answer cannot be sent: it exceeds the limit of {BODY_BYTES_MAX} bytes");
+                queue_warning(&self.replies, WarningCode::HandlerFailed, &invalid_error(&reason));
+                return Err(ServiceError::new(reason));
+            }
+        };
+        if settle.outcome != Outcome::Done {
+            return Err(ServiceError::new(settle.reason));
+        }
+        let parts = parts.borrow();
+        let body = if parts.is_empty() { rest } else { [&parts[..], &rest[..]].concat().into() };
+        Ok(build_message(settle.headers, body))
+    }
+}
+
+/// Shows the requester an answer while it grows, and returns if it exceeds the limit of a message. The parts that are
+/// added while one is being sent go out together.
+async fn show_until_too_large(request: &Request, answer: &mut watch::Receiver<Vec<u8>>) {
+    let mut shown = 0;
+    while answer.changed().await.is_ok() {
+        let part = answer.borrow_and_update()[shown..].to_vec();
+        let offset = shown;
+        shown += part.len();
+        if shown > BODY_BYTES_MAX {
+            return;
+        }
+        if !part.is_empty() {
+            // If this part is lost, the reply still contains it.
+            drop(request.show(offset, part).await);
         }
     }
+    std::future::pending().await
 }
 
 /// Stops the workers and services of a closing engine, and waits up to `timeout` for their running handlers. Fails if
@@ -322,7 +368,7 @@ pub async fn run_service(
     let host = TaskSender { shared, replies: replies.clone() };
     let service =
         service.on_unreadable(move |_, error| queue_warning(&replies, WarningCode::MessageUnreadable, &error));
-    let answer = |request: unibus_client::Request| host.clone().answer_in_host(request.message);
+    let answer = |request| host.clone().answer_in_host(request);
     service.run_until(wait_for_drain(inputs, closing.clone()), answer).await?;
     drop(running);
     block_if_closing(closing).await;

@@ -161,6 +161,7 @@ impl Engine {
                 });
             }
             Ok(Request::Settle(settle)) => self.shared.open_tasks.settle(settle, body),
+            Ok(Request::Part(part)) => self.shared.open_tasks.add_part(part.task, body),
             Ok(Request::Input(input)) => {
                 // The call may have ended just now, and its host learns that from the queue.
                 if let Some(running) = locked(&self.shared.running_calls).get(&id) {

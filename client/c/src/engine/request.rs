@@ -30,6 +30,8 @@ pub enum Request {
     Input(Input),
     /// The result of a job or request that the host's handler has processed.
     Settle(Settle),
+    /// A part of the answer that the host's handler is making.
+    Part(Part),
 }
 
 impl Request {
@@ -44,6 +46,7 @@ impl Request {
         let parsed = match op {
             "publish" => serde_json::from_slice(json).map(Self::Publish),
             "settle" => serde_json::from_slice(json).map(Self::Settle),
+            "part" => serde_json::from_slice(json).map(Self::Part),
             "credit" | "drain" | "write" | "finish" | "release" => serde_json::from_slice(json).map(Self::Input),
             _ if op.starts_with("state_") => serde_json::from_slice(json).map(Self::State),
             _ => serde_json::from_slice(json).map(Self::Call),
@@ -170,6 +173,9 @@ pub enum Call {
         to: Destination,
         headers: Headers,
         timeout_ms: Option<u64>,
+        fail_fast: Option<bool>,
+        /// True if the host gets each part of the answer as an item.
+        in_parts: Option<bool>,
     },
     PutFile(PutFile),
     GetFile {
@@ -223,8 +229,14 @@ pub enum Input {
     Release,
 }
 
+/// The arguments of `part`, whose binary body is the next part of the answer to a request.
+#[derive(Deserialize)]
+pub struct Part {
+    pub task: u64,
+}
+
 /// The arguments of `settle`, with which the host program reports the result of a job or request. For a service, the
-/// binary body that comes with them is the reply.
+/// binary body that comes with them is the rest of the reply, after its parts.
 #[derive(Deserialize)]
 pub struct Settle {
     pub task: u64,

@@ -453,7 +453,7 @@ impl v1::message_service_server::MessageService for Server {
         &self,
         _: Request<v1::FindReplierRequest>,
     ) -> Result<Response<v1::FindReplierResponse>, Status> {
-        Ok(Response::new(v1::FindReplierResponse { is_served: true }))
+        Ok(Response::new(v1::FindReplierResponse { is_served: !self.cluster.lock().is_unserved }))
     }
 
     async fn fetch_range(&self, _: Request<v1::FetchRangeRequest>) -> Result<Response<v1::FetchRangeResponse>, Status> {

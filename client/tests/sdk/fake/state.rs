@@ -111,6 +111,8 @@ pub struct State {
     pub clients: u64,
     pub sign_ins: u32,
     pub is_of_older_release: bool,
+    /// The nodes say that no room has a replier.
+    pub is_unserved: bool,
     /// Number of reads of a room.
     pub room_reads: u32,
     /// Number of requests that have released a producer.

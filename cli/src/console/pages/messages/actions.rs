@@ -67,7 +67,7 @@ const SEND_REQUEST: Action = Action {
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
-            let reply = request(cx, &subject, values.input("body").into(), |_| {}).await?;
+            let reply = request(cx, &subject, values.input("body").into(), true, |_| {}).await?;
             let text = std::str::from_utf8(&reply.body).map_or_else(|_| preview(&reply.body, None), str::to_owned);
             Ok(Summary::line(text).hint(format!("{} has replied", reply.user)))
         })

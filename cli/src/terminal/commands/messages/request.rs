@@ -24,7 +24,7 @@ pub async fn request(args: &RequestArgs, global: &Global, out: Output) -> Result
             unread = output.write_all(part).and_then(|()| output.flush()).err();
         }
     };
-    let reply = request::request(&cx, &args.subject, question, show).await?;
+    let reply = request::request(&cx, &args.subject, question, args.fail_fast, show).await?;
     if let Some(error) = unread {
         return Err(error.into());
     }
