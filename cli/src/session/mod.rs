@@ -251,7 +251,11 @@ impl From<Error> for Failure {
         // The usual remedies speak of profiles.
         let from_environment = PROCESS_CREDENTIALS.get().filter(|loaded| loaded.chosen.is_none());
         let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));
-        let failure = Self::of_error(error.clone());
+        let mut failure = Self::of_error(error.clone());
+        // The code also stands for a device that a command names, which is no matter of signing in.
+        if error.refuses_device() {
+            failure.exit = Exit::Denied;
+        }
         if let Some(remedy) = for_credentials {
             return failure.remedy(remedy);
         }
@@ -303,6 +307,15 @@ mod tests {
         assert_eq!(failure.to_json()["happened"], "unknown");
         let remedy = failure.remedy.unwrap();
         assert!(!remedy.contains("run the same"), "it may have happened: {remedy}");
+    }
+
+    #[test]
+    fn a_retired_device_is_not_signed_in() {
+        use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN_DEVICE};
+
+        let exit = |message| Failure::from(Error::new(ErrorCode::DeviceNotFound, message)).exit;
+        assert_eq!(exit(format!("{SIGN_IN_DEVICE} 01 of user billing was retired{DEVICE_ENDED}")), Exit::Denied);
+        assert_eq!(exit("revoke device 01: the user has no such device".into()), Exit::Failed);
     }
 
     #[test]

@@ -24,6 +24,8 @@ pub(crate) enum Detail {
     CutRoom(String),
     /// The reason that a failed service has given.
     ServiceFailed(String),
+    /// A message for an ephemeral room, which takes no id.
+    EphemeralMessage,
 }
 
 /// The prefix of the error for a message that was given to a stopped publisher. The error that stopped the publisher
@@ -141,6 +143,12 @@ impl Error {
         message.contains(SIGN_IN_DEVICE) && message.contains(DEVICE_ENDED)
     }
 
+    /// Returns whether the error says that the sign-in was refused because the device is retired, revoked or unlisted.
+    #[doc(hidden)]
+    pub fn refuses_device(&self) -> bool {
+        self.code == ErrorCode::DeviceNotFound && without_quotes(&self.message).contains(SIGN_IN_DEVICE)
+    }
+
     /// Returns whether the error says that the nodes refuse the credentials of `user`. The code alone does not tell,
     /// because a revoked user gets the same code as a user who lacks a right.
     pub(crate) fn refuses_credentials_of(&self, user: &str) -> bool {
@@ -188,6 +196,21 @@ impl Error {
     pub(crate) fn reason_of_failed_service(&self) -> Option<&str> {
         let Detail::ServiceFailed(reason) = self.detail.as_deref()? else { return None };
         Some(reason)
+    }
+
+    /// Marks the error of a publish to an ephemeral room, which no id can make safe to repeat.
+    pub(crate) fn of_ephemeral_message(self) -> Self {
+        if self.outcome == Outcome::Unknown && self.detail.is_none() {
+            self.with_detail(Detail::EphemeralMessage)
+        } else {
+            self
+        }
+    }
+
+    /// Returns whether a message may or may not have reached the subscribers of an ephemeral room.
+    #[doc(hidden)]
+    pub fn doubts_ephemeral_message(&self) -> bool {
+        self.outcome == Outcome::Unknown && self.detail.as_deref() == Some(&Detail::EphemeralMessage)
     }
 
     /// Creates the error for a reply to a message that a restore has lost. `cut` is the room's first lost sequence.

@@ -15,6 +15,7 @@ impl Error {
             _ if self.has(Reason::SourceConsumed) || self.has(Reason::MessageLost) => Retry::Never,
             // The service has answered, and a request has no id that could make its repetition safe.
             _ if self.reason_of_failed_service().is_some() => Retry::Never,
+            _ if self.doubts_ephemeral_message() => Retry::Never,
             // An earlier attempt may have taken effect.
             (Outcome::Unknown, Outcome::None) => Retry::SameId,
             // The call was never sent.
@@ -58,6 +59,9 @@ impl Error {
             ),
             _ if self.has(Reason::MessageLost) => {
                 for_both("drop the answer, or publish it as a message that is no reply")
+            }
+            _ if self.doubts_ephemeral_message() => {
+                for_both("subscribers may have received it, so publish it again only if they tolerate a repeat")
             }
             (Situation::WrongTime, _) => for_both(
                 "set the clock of this machine; if the clock is correct, the nodes' certificates have expired, and an \
@@ -233,6 +237,14 @@ mod tests {
         let forged = unreadable(Refusal::Forged);
         assert_eq!((forged.code, forged.retry()), (ErrorCode::Corrupt, Retry::Never));
         assert_eq!(Error::new(ErrorCode::Corrupt, "block 7 [FORGED]").refusal(), None);
+    }
+
+    #[test]
+    fn no_id_is_advised_for_an_ephemeral_room() {
+        let lost = Error::outcome_unknown("the node does not answer").of_ephemeral_message();
+        assert_eq!((lost.retry(), lost.happened()), (Retry::Never, Outcome::Unknown));
+        assert!(lost.remedy().is_some_and(|remedy| remedy.contains("tolerate a repeat")));
+        assert_eq!(Error::new(ErrorCode::NoLeader, "no lease").of_ephemeral_message().retry(), Retry::Safe);
     }
 
     #[test]

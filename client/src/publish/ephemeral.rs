@@ -139,7 +139,10 @@ impl BatchSender {
     async fn send(self, batch: Vec<QueuedMessage>, request: PublishRequest) {
         match self.send_with_retries(request).await {
             Ok(response) => resolve_receipts(batch, &response),
-            Err(error) => batch.into_iter().for_each(|push| drop(push.done.send(Err(error.clone())))),
+            Err(error) => {
+                let error = error.of_ephemeral_message();
+                batch.into_iter().for_each(|push| drop(push.done.send(Err(error.clone()))));
+            }
         }
     }
 

@@ -362,12 +362,14 @@ impl PublishRun {
             Some(_) => tally.resume_ids(&input, first_line, point.opened_ms()),
             None => Some(Resume::Producer(if is_continued { point.of_earlier_run() } else { point })),
         };
-        let report = Report { tally, failure, ended, producer: point.producer(), resume, took: started.elapsed() };
+        let is_ephemeral = publisher.room().policy.is_some_and(|policy| !policy.persist);
+        let report =
+            Report { tally, failure, ended, is_ephemeral, producer: point.producer(), resume, took: started.elapsed() };
 
         // A command that continues an earlier run may be typed again, and then needs the state of this one.
         let is_done =
             report.is_done() && input.producer.is_none() && !matches!(input.resume, Some(Resume::Producer(_)));
-        if is_done && publisher.room().policy.is_some_and(|policy| policy.persist) {
+        if is_done && !is_ephemeral {
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, publisher.release_unconfirmed()).await;
         }
         report

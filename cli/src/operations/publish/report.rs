@@ -172,6 +172,8 @@ pub struct Report {
     pub tally: Tally,
     pub failure: Option<Failure>,
     pub ended: InputEnd,
+    /// True if the room stores nothing, so that no run can be resumed.
+    pub is_ephemeral: bool,
     pub producer: ProducerId,
     /// The point at which a later command continues the run. If it is `None`, that command must repeat the run.
     pub resume: Option<Resume>,
@@ -321,17 +323,20 @@ impl Report {
             };
         }
         let mut failure = match failed_lines.is_doubtful() {
-            true => Failure { exit: Exit::Unknown, happened: Happened::Unknown, retry: "same_id", ..failure },
+            true => {
+                let retry = if self.is_ephemeral { "never" } else { "same_id" };
+                Failure { exit: Exit::Unknown, happened: Happened::Unknown, retry, ..failure }
+            }
             false => failure.partly(),
         };
-        let what = if self.tally.sent.is_some() { "sent" } else { "stored" };
+        let what = if self.is_ephemeral { "sent" } else { "stored" };
         failure.message =
             format!("{}{}; {what} before it: {}", failure.message, failed_lines.words(input), count(before, "message"));
         let again = if matches!(self.ended, InputEnd::TooLong { .. }) { again.with_flag("--skip-long") } else { again };
-        match self.tally.sent {
+        match self.is_ephemeral {
             // The state of messages to an ephemeral room is unknown, and sending them again would deliver them again.
-            Some(_) => Failure { remedy: None, ..failure },
-            None => failure.remedy(failed_lines.remedy(input, again, self.resume)),
+            true => Failure { remedy: None, ..failure },
+            false => failure.remedy(failed_lines.remedy(input, again, self.resume)),
         }
     }
 }

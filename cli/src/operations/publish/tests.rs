@@ -20,7 +20,16 @@ fn tally(acks: impl IntoIterator<Item = Ack>) -> Tally {
 
 fn report(tally: Tally, ended: InputEnd) -> Report {
     let producer = ProducerId([0xab; 8]);
-    Report { tally, failure: None, ended, producer, resume: RUN.parse().ok(), took: Duration::from_secs(1) }
+    let is_ephemeral = tally.sent.is_some();
+    Report {
+        tally,
+        failure: None,
+        ended,
+        is_ephemeral,
+        producer,
+        resume: RUN.parse().ok(),
+        took: Duration::from_secs(1),
+    }
 }
 
 fn input() -> PublishOptions {
