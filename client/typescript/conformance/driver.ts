@@ -7,7 +7,7 @@ import { setTimeout } from "node:timers/promises";
 
 import { type Bus, connect, DeadLetter, type Job, type Message, type Pending, type Role, type Room } from "unibus";
 import { RetryIn, ServiceError, type Start, type State, UnibusError } from "unibus";
-import type { Answer, ConnectionEvent, Consumer } from "unibus";
+import type { Answer, ConnectionEvent, Consumer, Reply } from "unibus";
 
 import { isOnState, performOnState, type StateRequest } from "./state.js";
 
@@ -22,6 +22,8 @@ interface Request extends StateRequest {
   delay_ms?: number;
   deliveries_max: number;
   details?: boolean;
+  in_parts?: boolean;
+  fail_fast?: boolean;
   encrypted: boolean;
   filter: string;
   in_flight: number;
@@ -217,10 +219,19 @@ async function deadLetters(request: Request, signal: AbortSignal): Promise<objec
   return { letters };
 }
 
-async function ask(room: Room, request: Request, signal: AbortSignal): Promise<object> {
-  const options = { timeout: request.timeout_ms, headers: request.headers, signal };
+async function showParts(parts: AsyncGenerator<Buffer, Reply>, emit: Emit): Promise<Reply> {
+  let next = await parts.next();
+  for (; !next.done; next = await parts.next()) {
+    emit({ part: { body: next.value.toString("base64") } });
+  }
+  return next.value;
+}
+
+async function ask(room: Room, request: Request, signal: AbortSignal, emit: Emit): Promise<object> {
+  const options = { timeout: request.timeout_ms, headers: request.headers, failFast: request.fail_fast, signal };
+  const body = Buffer.from(request.body, "base64");
   try {
-    const reply = await room.call(Buffer.from(request.body, "base64"), options);
+    const reply = await (request.in_parts ? showParts(room.callInParts(body, options), emit) : room.call(body, options));
     const headers = request.details ? reply.headers : undefined;
     return { body: reply.body.toString("base64"), headers };
   } catch (error) {
@@ -231,12 +242,23 @@ async function ask(room: Room, request: Request, signal: AbortSignal): Promise<o
   }
 }
 
-function serve(room: Room, { details, parallel }: Request, signal: AbortSignal, emit: Emit): Promise<void> {
+async function* words({ text }: Job): AsyncGenerator<string> {
+  for (const word of text.split(" ")) {
+    if (word === "raise") {
+      throw new Error(`cannot answer ${text}`);
+    }
+    yield word.toUpperCase();
+    await setTimeout(200);
+  }
+}
+
+function serve(room: Room, { details, in_parts, parallel }: Request, signal: AbortSignal, emit: Emit): Promise<void> {
   const report = (job: Job): Answer => {
     emit({ request: { headers: job.headers, trace_id: tracing?.traceId() ?? null } });
     return { body: shout(job), headers: { "served-by": "driver" } };
   };
-  return room.serve(details ? report : shout, { parallel, onReady: () => emit({ ready: true }), signal });
+  const whole = details ? report : shout;
+  return room.serve(in_parts ? words : whole, { parallel, onReady: () => emit({ ready: true }), signal });
 }
 
 async function open(request: Request, signal: AbortSignal): Promise<object> {
@@ -294,7 +316,7 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
     case "serve":
       return serve(room, request, signal, emit);
     case "request":
-      return ask(room, request, signal);
+      return ask(room, request, signal, emit);
     case "put_file": {
       const { path, name, message_id: id, keep_first: keepFirst, headers } = request;
       return room.putFile(path, { name, id, keepFirst, headers, signal });

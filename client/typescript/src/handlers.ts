@@ -66,8 +66,11 @@ export interface Duty {
   step: string;
   request: { op: "work" | "serve" };
   respond: Respond;
-  /** Runs the program's handler, and returns a service's answer. */
-  handle: (job: Job) => Promise<{ body: Uint8Array; headers: [string, string][] } | undefined>;
+  /** Runs the program's handler. A service may pass the parts of its answer to `send`, and returns the rest. */
+  handle: (
+    job: Job,
+    send: (part: Uint8Array) => void,
+  ) => Promise<{ body: Uint8Array; headers: [string, string][] } | undefined>;
 }
 
 /** @internal */
@@ -206,7 +209,9 @@ class Pool implements Worker {
     const job = new Job(delivery, body, this.#duty.respond, controller);
     this.#running.set(task, { job, controller });
     try {
-      const answer = await this.#duty.handle(job);
+      const answer = await this.#duty.handle(job, (part) => {
+        this.call.send({ op: "part", task }, part);
+      });
       this.call.send({ op: "settle", task, outcome: "done", headers: answer?.headers }, answer?.body);
     } catch (error) {
       this.call.send({ op: "settle", task, ...(this.#duty.request.op === "work" ? verdictOfJob : verdict)(error) });

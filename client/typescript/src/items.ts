@@ -13,7 +13,7 @@ interface Item<T> {
 
 /** The items of a call, which the library sends only as fast as they are taken. */
 export class Items<T extends object, Result = unknown> {
-  readonly #plan: Pick<Plan<never>, "step" | "signal">;
+  readonly #plan: Pick<Plan<never>, "step" | "signal" | "happened">;
   readonly #call: Call<Result>;
   #queue: Item<T>[] = [];
   #waiters: (() => void)[] = [];
@@ -22,8 +22,13 @@ export class Items<T extends object, Result = unknown> {
   #isDiscarded = false;
   #end: "done" | { error: unknown } | undefined;
 
-  constructor(engine: Engine, plan: Pick<Plan<never>, "step" | "request" | "signal">) {
-    this.#plan = plan;
+  /** By default, the call has no effect, and its result is the JSON of its last frame. */
+  constructor(
+    engine: Engine,
+    plan: Pick<Plan<Result>, "step" | "request" | "signal" | "body"> & Partial<Pick<Plan<Result>, "happened" | "result">>,
+  ) {
+    const { step, signal, happened = "none", result = (last: Result) => last } = plan;
+    this.#plan = { step, signal, happened };
     const item = (value: T, body: Buffer, size: number): void => {
       if ("ready" in value) {
         this.#isReady = true;
@@ -32,7 +37,7 @@ export class Items<T extends object, Result = unknown> {
       }
       this.#wake();
     };
-    this.#call = new Call(engine, { ...plan, happened: "none", item, result: (last: Result) => last });
+    this.#call = new Call(engine, { ...plan, happened, item, result });
     this.#call.hold(false);
 
     const end = (how: "done" | { error: unknown }): void => {
@@ -64,9 +69,9 @@ export class Items<T extends object, Result = unknown> {
   /** Returns the next item, or `undefined` at the end. A failure comes after the items that have arrived before it. */
   async next(): Promise<Item<T> | undefined> {
     while (!this.#isDiscarded) {
-      const { step, signal } = this.#plan;
+      const { step, signal, happened } = this.#plan;
       if (signal?.aborted) {
-        throw cancelled(step, "none", signal.reason);
+        throw cancelled(step, happened, signal.reason);
       }
       const item = this.#queue.shift();
       if (item !== undefined) {
@@ -97,7 +102,7 @@ export class Items<T extends object, Result = unknown> {
     this.#isDiscarded = true;
     this.#end ??= "done";
     this.#queue = [];
-    this.#call.fail(closed(this.#plan.step, "none"));
+    this.#call.fail(closed(this.#plan.step, this.#plan.happened));
   }
 
   /** Throws the call's error if it has failed. */

@@ -1,20 +1,15 @@
-import { isUint8Array } from "node:util/types";
-
-import { type Abortable, type Body, bytes, callable, headerPairs, type HeadersInit } from "./arguments.js";
-import { known, milliseconds, text, wrong } from "./arguments.js";
-import { Call, nothing, type Plan } from "./call.js";
+import { type Abortable, type Body, callable, known, text, wrong } from "./arguments.js";
+import { Call, nothing } from "./call.js";
 import { Consumer, type ConsumerOptions } from "./consumer.js";
 import type { Engine } from "./engine.js";
-import { ServiceError } from "./errors.js";
 import { type FileSource, getFile, putFile, type PutFileOptions, type StoredFile, streamFile } from "./files.js";
 import { type Duty, runHandlers, type ServeOptions } from "./handlers.js";
-import { type Described, type FileInfo, type Job, Reply, type Respond, responder } from "./message.js";
+import { type FileInfo, type Job, type Reply, type Respond, responder } from "./message.js";
 import { type Ack, type Outbox, checkPublish, type Destination, type Pending, Publisher } from "./publishing.js";
 import type { PublishOptions } from "./publishing.js";
+import { type Answer, type AnswerParts, Requester, type RequestOptions, sendAnswer } from "./requests.js";
 import { State } from "./state.js";
 import { type MessagesOptions, Subscription } from "./subscription.js";
-
-const REQUEST_TIMEOUT_MS = 10_000;
 
 export type Role = "reader" | "member" | "admin";
 
@@ -27,15 +22,6 @@ export interface AddMemberOptions extends Abortable {
   /** The default is `"member"`, who may read and publish. */
   role?: Role | undefined;
 }
-
-export interface RequestOptions extends Abortable {
-  headers?: HeadersInit | undefined;
-  /** Milliseconds to wait for the reply. The default is 10 seconds. */
-  timeout?: number | undefined;
-}
-
-/** The result of a service's handler. */
-export type Answer = Body | { body: Body; headers?: HeadersInit | undefined };
 
 /** @internal A room as the library describes it. */
 export interface DescribedRoom {
@@ -54,6 +40,7 @@ export class Room {
   readonly #to: Destination;
   readonly #publisher: Publisher;
   readonly #respond: Respond;
+  readonly #requester: Requester;
 
   /** @internal */
   constructor(engine: Engine, outbox: Outbox, { subject, room_id, encrypted }: DescribedRoom) {
@@ -64,6 +51,7 @@ export class Room {
     this.#to = { room: subject, room_id, encrypted };
     this.#publisher = new Publisher(engine, this.#to);
     this.#respond = responder(engine);
+    this.#requester = new Requester(engine, this.#to, this.#respond);
   }
 
   /** Publishes a message and waits for its acknowledgement. A cancelled message may still be stored. */
@@ -91,42 +79,34 @@ export class Room {
 
   /** Sends a request to one of the room's services, and returns the answer. Throws a `ServiceError` if it fails. */
   async call(body: Body, options: RequestOptions = {}): Promise<Reply> {
-    const { headers, timeout, signal } = known(options, "headers", "timeout", "signal");
-    const timeout_ms = milliseconds("timeout", timeout) ?? REQUEST_TIMEOUT_MS;
-    const plan: Plan<Reply | ServiceError> = {
-      step: `request to ${this.subject}`,
-      request: { op: "request", to: this.#to, headers: headerPairs(headers), timeout_ms },
-      body: bytes(body),
-      happened: "unknown",
-      signal,
-      result: ({ message, failed }: { message: Described; failed: boolean }, content: Buffer) =>
-        failed ? new ServiceError(this.subject, content.toString()) : new Reply(message, content, this.#respond),
-    };
-    const operation = { name: "request", subject: this.subject } as const;
-    return this.#engine.tracing.span(operation, async () => {
-      const reply = await new Call(this.#engine, plan).result;
-      if (reply instanceof ServiceError) {
-        throw reply;
-      }
-      return reply;
-    });
+    return await this.#requester.call(body, options);
   }
 
-  /** Answers requests with the handler's result until it is stopped. If the handler throws, so does `call`. */
-  async serve(handler: (request: Job) => Answer | Promise<Answer>, options: ServeOptions = {}): Promise<void> {
+  /**
+   * Like `call`, but yields the parts of the answer as they arrive, and then returns the whole reply. The request is
+   * sent when the iteration begins. Leaving the loop gives it up, although its service goes on.
+   */
+  callInParts(body: Body, options: RequestOptions = {}): AsyncGenerator<Buffer, Reply> {
+    return this.#requester.callInParts(body, options);
+  }
+
+  /**
+   * Answers requests with the handler's result until it is stopped. If the handler throws, so does `call`. A generator
+   * streams its answer: `callInParts` gets each yielded part, and `call` their sum.
+   */
+  async serve(
+    handler: (request: Job) => Answer | AnswerParts | Promise<Answer | AnswerParts>,
+    options: ServeOptions = {},
+  ): Promise<void> {
     callable("handler", handler);
     const { direct = true } = known(options, "parallel", "timeout", "direct", "signal", "onReady", "onError");
     if (typeof direct !== "boolean") {
       throw wrong("direct", "a boolean", direct);
     }
-    const answerOf: Duty["handle"] = async (job) => {
-      const answer = await handler(job);
-      const isBare = typeof answer !== "object" || isUint8Array(answer);
-      const { body, headers } = isBare ? { body: answer, headers: undefined } : answer;
-      return { body: bytes(body), headers: headerPairs(headers) };
+    const handle: Duty["handle"] = (job, send) => {
+      const operation = { name: "serve", subject: this.subject, message: job } as const;
+      return this.#engine.tracing.span(operation, async () => sendAnswer(await handler(job), send, job));
     };
-    const handle: Duty["handle"] = (job) =>
-      this.#engine.tracing.span({ name: "serve", subject: this.subject, message: job }, () => answerOf(job));
     const request = { op: "serve", to: this.#to, direct } as const;
     const duty = { step: `serve ${this.subject}`, request, respond: this.#respond, handle };
     await runHandlers(this.#engine, duty, options);

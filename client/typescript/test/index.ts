@@ -1,5 +1,6 @@
 // All tests run in one process, so that they share one cluster. chaos/drills/sdks/typescript prepares what they need.
 
+import "./requests.js";
 import "./rooms.js";
 import "./handlers.js";
 import "./consumers.js";
