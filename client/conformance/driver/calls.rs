@@ -71,7 +71,10 @@ impl Driver {
         let result = match call {
             Call::State(call) => return Box::pin(self.states.run(self.bus(), call, output, cancelled)).await,
             Call::Work(work) => Some(Box::pin(self.work(work, output, cancelled)).await),
-            Call::Serve { room, parallel, details } => {
+            Call::Serve { room, parallel, in_parts: true, .. } => {
+                Some(Box::pin(self.serve_in_parts(&room, parallel, output, cancelled)).await)
+            }
+            Call::Serve { room, parallel, details, .. } => {
                 Some(Box::pin(self.serve(&room, parallel, details, output, cancelled)).await)
             }
             call => tokio::select! {
@@ -177,7 +180,7 @@ impl Driver {
             }
             Call::Subscribe(fields) => subscribe(&bus?, fields, output).await?,
             Call::Consumer(call) => Box::pin(consumers::run(bus?, call)).await?,
-            Call::Request { room, body, headers, timeout_ms, traceparent, details } => {
+            Call::Request { room, body, headers, timeout_ms, traceparent, details, in_parts, fail_fast } => {
                 let bus = bus?;
                 // A plaintext room has no secrets to keep from a successor, so its requests need no lookup.
                 let is_plaintext = self.rooms.lock().get(&room).is_some_and(|known| !known.encrypted);
@@ -185,7 +188,14 @@ impl Driver {
                     self.check_encrypted(&bus.room(&room).await?)?;
                 }
                 let question = message(headers, body.0);
-                let ask = async { bus.request(&room, question.traced(), timeout_ms.map(Duration::from_millis)).await };
+                let options = unibus_client::RequestOptions::from(timeout_ms.map(Duration::from_millis));
+                let show = |part: &[u8]| {
+                    if in_parts {
+                        output.item(json!({ "part": { "body": encode(part) } }));
+                    }
+                };
+                let ask =
+                    async { bus.request_in_parts(&room, question.traced(), options.fail_fast(fail_fast), show).await };
                 let reply = in_trace(&traceparent.unwrap_or_default(), Box::pin(ask)).await;
                 if let Some(failure) = reply.as_ref().err().and_then(Error::service_error) {
                     return Ok(json!({ "service_error": true, "reason": failure.reason }));
@@ -358,6 +368,33 @@ impl Driver {
                 answer = answer.header("served-by", "driver");
             }
             if body.starts_with(b"raise") { Err(io::Error::other(String::from_utf8_lossy(body))) } else { Ok(answer) }
+        };
+        service.run_until(stop, answer).await?;
+        Ok(json!({}))
+    }
+
+    async fn serve_in_parts(
+        &self,
+        room: &str,
+        parallel: usize,
+        output: Output,
+        stop: impl Future<Output = ()>,
+    ) -> Result<Value, Error> {
+        let service = self.bus()?.serve(room).await?.parallel(parallel);
+        output.item(json!({ "ready": true }));
+        let answer = |request: unibus_client::Request| async move {
+            let question = String::from_utf8_lossy(&request.message.body).into_owned();
+            let mut answer = String::new();
+            for word in question.split(' ') {
+                if word == "raise" {
+                    return Err(io::Error::other(word));
+                }
+                let part = word.to_ascii_uppercase();
+                request.show(answer.len(), part.clone()).await.map_err(io::Error::other)?;
+                answer += &part;
+                sleep(Duration::from_millis(200)).await;
+            }
+            Ok(answer)
         };
         service.run_until(stop, answer).await?;
         Ok(json!({}))

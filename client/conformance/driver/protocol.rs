@@ -93,6 +93,8 @@ pub enum Call {
         parallel: usize,
         #[serde(default)]
         details: bool,
+        #[serde(default)]
+        in_parts: bool,
     },
     Request {
         room: String,
@@ -102,6 +104,10 @@ pub enum Call {
         traceparent: Option<String>,
         #[serde(default)]
         details: bool,
+        #[serde(default)]
+        in_parts: bool,
+        #[serde(default)]
+        fail_fast: bool,
     },
     PutFile {
         room: String,

@@ -109,6 +109,8 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("left-batch", Quick, each consumers::left_batch, "A batch that is left early keeps its other jobs"),
     scenario!("requests", Quick, all requests::requests, "Everybody calls everybody's service"),
     scenario!("default-timeout", Quick, each requests::default_timeout, "A request waits for 10 s"),
+    scenario!("no-replier", Quick, each requests::no_replier, "A request can fail at once if nobody serves its room"),
+    scenario!("streamed-replies", Quick, all requests::streamed_replies, "Everybody reads everybody's answer in parts"),
     scenario!("direct-requests", Quick, all requests::direct_requests, "Consecutive requests take two messages"),
     scenario!("forwarded-headers", Quick, all headers::forwarded_headers, "Forwarded headers do no harm"),
     scenario!("repeated-headers", Quick, each headers::repeated_headers, "The last value of a header counts"),
