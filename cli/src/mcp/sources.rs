@@ -207,13 +207,15 @@ impl TaskSources {
         Ok(())
     }
 
-    /// Opens the agent's consumer in a room, starting where its membership began. Returns `None` if the agent is not a
-    /// member.
+    /// Opens the agent's consumer in a room, starting where its membership began, or at the waiting jobs of a work queue.
+    /// Returns `None` if the agent is not a member.
     async fn open_as_member(&self, subject: &Subject, room: &Room) -> std::result::Result<Option<Jobs>, Error> {
         let agent = self.bus.identity().handle.as_str();
         let members = self.bus.client().members(subject).await?;
         let Some(member) = members.iter().find(|member| member.user == agent) else { return Ok(None) };
-        let since = member.since_sequence;
+        let gets_waiting_jobs =
+            room.until_acked && (room.keyrings || !room.policy.is_some_and(|policy| policy.encrypt));
+        let since = if gets_waiting_jobs { 0 } else { member.since_sequence };
         let start = if since > room.floor { Start::Sequence(Sequence(since)) } else { Start::Earliest };
         let jobs = self.open_consumer(subject, start).await?;
         // The consumer of an earlier membership would deliver the messages from the time between.

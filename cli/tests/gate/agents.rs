@@ -233,13 +233,11 @@ fn a_work_queue_keeps_its_jobs_for_an_agent_that_has_never_run() {
     node.ok(
         "pub jobs earlier && u room member add jobs scout && u pub jobs dig && u consume jobs others --until-empty",
     );
-    until("the earlier job is deleted", || {
-        node.ok("explain jobs 1 --consumer others").starts_with("deleted").then_some(())
-    });
 
     let mut scout = Host::start(&node, "scout");
 
-    assert_eq!(scout.next()["text"], "dig");
+    let taken = scout.ok("inbox", json!({}));
+    assert_eq!([0, 1].map(|at| taken["messages"][at]["text"].clone()), ["earlier", "dig"], "{taken}");
     scout.end();
 }
 

@@ -302,7 +302,8 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
     case "members":
       return { members: await room.members({ signal }) };
     case "add_member":
-      return room.addMember(request.user, { role: request.role, signal });
+      await room.addMember(request.user, { role: request.role, signal });
+      return undefined;
     case "remove_member":
       return room.removeMember(request.user, { signal });
     case "publish": {
@@ -375,8 +376,10 @@ async function perform(request: Request, signal: AbortSignal, emit: Emit): Promi
       return consumer(request).ensure({ signal });
     case "fetch":
       return fetchBatch(request, signal);
-    case "backlog":
-      return consumer(request).backlog({ signal });
+    case "backlog": {
+      const { setAside, ...others } = await consumer(request).backlog({ signal });
+      return { ...others, set_aside: setAside };
+    }
     case "dead_letters":
       return deadLetters(request, signal);
     case "retry_dead":

@@ -154,11 +154,20 @@ export class Room {
     }).result;
   }
 
-  /** Adds a user, who also gets the room's history if the room shares it. Repeating the call completes it. */
-  async addMember(user: string, options: AddMemberOptions = {}): Promise<void> {
+  /**
+   * Adds a user, who also gets the room's history if the room shares it or is a work queue. Returns the number of
+   * earlier messages that stay closed to a new member. An admin opens them with
+   * `unibusctl room member share ROOM USER --all-history`. Repeating the call completes it, and returns 0.
+   */
+  async addMember(user: string, options: AddMemberOptions = {}): Promise<number> {
     const { role = "member", signal } = known(options, "role", "signal");
-    const request = { op: "add_member", user: text("user", user), role };
-    await this.#change(`add ${user} to ${this.subject}`, request, signal);
+    return new Call(this.#engine, {
+      step: `add ${user} to ${this.subject}`,
+      request: { op: "add_member", user: text("user", user), role, room: this.subject, pinned: this.#to },
+      happened: "unknown",
+      signal,
+      result: (added: { closed_messages: number }) => added.closed_messages,
+    }).result;
   }
 
   async removeMember(user: string, options: Abortable = {}): Promise<void> {

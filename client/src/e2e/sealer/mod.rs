@@ -31,7 +31,7 @@ use crate::key_store::KeyStore;
 use crate::trust::file::Trust;
 use crate::trust::rooms::VerifiedRooms;
 use crate::trust::verifier::{LookupPurpose, Verifier};
-use crate::{Client, Error, Received, RosterChange, Situation};
+use crate::{Client, Error, Received, RoomSettings, RosterChange, Situation};
 
 /// Manages the keys of one device: it encrypts and decrypts messages, keeps the key backup, and decides which user keys
 /// to trust. Any number of sealers of a device may run at once, even in different programs.
@@ -198,7 +198,7 @@ impl Sealer {
     /// Prepares this device to read a room that is about to get these settings. Writers in a forward-secret room send
     /// keys only to devices with one-time keys, so those are uploaded, unless another key store of this device has some.
     #[doc(hidden)]
-    pub async fn prepare_for_room(&self, settings: &crate::RoomSettings) -> Result<(), Error> {
+    pub async fn prepare_for_room(&self, settings: &RoomSettings) -> Result<(), Error> {
         if settings.keyrings != Some(false) || !settings.policy.encrypt || !self.verifier.is_lasting().await? {
             return Ok(());
         }

@@ -22,7 +22,7 @@ use super::settings::{key_header_mismatch, merge_settings, validate_rate, valida
 use super::{ConsumerId, names, new_consumer_row, rate, remove_from_room, save_consumer, update_room, work_queue};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
-use crate::level::WORK_QUEUES_LEVEL;
+use crate::level::{REOPENED_JOBS_LEVEL, WORK_QUEUES_LEVEL};
 use crate::room::{access, closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -375,7 +375,7 @@ pub(crate) fn create_matching_consumers(
 
 /// Creates the consumers of a work queue for the consumers over filters that join all their user's queues
 /// (`joins_queues`). `user` is a new member, or `None` for all members of a room that has just become a work queue.
-/// Each consumer starts at the sequence at which its user joined.
+/// A new member gets the waiting jobs if the queue shares them. Any other consumer starts where its user joined.
 pub(crate) fn create_work_queue_consumers(
     step: &mut Step<'_>,
     (room_id, room): (RoomId, &mut RoomRow),
@@ -384,6 +384,8 @@ pub(crate) fn create_work_queue_consumers(
     if !room.until_acked {
         return;
     }
+    let is_readable = room.keyrings || !room.policy.is_some_and(|policy| policy.encrypt);
+    let gets_waiting_jobs = user.is_some() && is_readable && step.group.feature_level >= REOPENED_JOBS_LEVEL;
     let all = read_filter_consumers(step.rows, user.map(Handle::as_str).as_slice());
     for (id, filter) in all.into_iter().filter(|(_, filter)| filter.joins_queues) {
         let id = id.consumer_id_in_room(room_id);
@@ -395,7 +397,7 @@ pub(crate) fn create_work_queue_consumers(
         // A user who has the maximum number of consumers here gets no further one.
         let Ok(new) = new_consumer_row(step, &id, room) else { continue };
 
-        let next_sequence = room.floor.max(member.since_sequence);
+        let next_sequence = if gets_waiting_jobs { room.floor } else { room.floor.max(member.since_sequence) };
         let mut row = ConsumerRow {
             settings: filter.settings,
             next_sequence,
@@ -427,7 +429,7 @@ fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRo
     // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.
     let takes_earlier = has_messages && (wants_earlier || room.until_acked);
     // From level 15 on, jobs that the user cannot decrypt are set aside, where an operator sees them.
-    let skips_closed = step.group.feature_level < crate::level::REOPENED_JOBS_LEVEL && !room.until_acked;
+    let skips_closed = step.group.feature_level < REOPENED_JOBS_LEVEL && !room.until_acked;
     let is_sealed = skips_closed && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
     let mut row = ConsumerRow {

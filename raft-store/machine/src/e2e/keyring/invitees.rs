@@ -18,7 +18,7 @@ use super::entries::entitling_joins_end;
 use crate::apply::Machine;
 use crate::deletion::wipe;
 use crate::key::{self, Key, ordinal};
-use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL};
+use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL, REOPENED_JOBS_LEVEL};
 use crate::room::roster::StoredRoom;
 use crate::room::{closing, epoch};
 use crate::rows::{self, Rows};
@@ -145,7 +145,7 @@ pub(crate) fn settle_joined_invitee(
         return rows::delete(step.rows, &place);
     }
 
-    let gets_all = step.group.feature_level >= crate::level::REOPENED_JOBS_LEVEL && shares_waiting_jobs(room);
+    let gets_all = step.group.feature_level >= REOPENED_JOBS_LEVEL && shares_waiting_jobs(room);
     let is_needed = |rows: &dyn Rows, keyring: [u8; 32]| {
         let is_taken = device.is_some_and(|device| rows::exists(rows, &Key::Wrap(id, keyring, device, device)));
         !is_taken && (gets_all || is_due(rows, (id, room), keyring, member.since_sequence))
