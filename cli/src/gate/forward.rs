@@ -460,11 +460,10 @@ impl Forwarder {
         let filters = bus.client().filter_consumers().await.during(&step)?;
         let has_filter = filters.iter().any(|known| known.name == name.as_str() && known.filter == subject.as_str());
         // A room that cannot be listed fails below, with a better message.
-        let consumers = match bus.client().consumers(subject).await {
+        let known = match bus.client().find_consumer(subject, name).await {
             Err(error) if error.is_transient() => return Err(error).during(&step),
             listed => listed.unwrap_or_default(),
         };
-        let known = consumers.iter().find(|known| known.name == name.as_str());
         // An existing consumer keeps the settings that its operator has chosen.
         let ack_wait_ms = if known.is_some() { 0 } else { ACK_WAIT_MS };
         let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };

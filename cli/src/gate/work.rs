@@ -1,6 +1,7 @@
 //! Consumers and requests: `PUT` and `POST /rooms/SUBJECT/consumers/NAME`, and `POST /rooms/SUBJECT/ask`.
 //!
-//! Consumers belong to the gate's user: every token that may read the room shares them, except those of forwards.
+//! Every token that may read the room uses the consumers that the gate's user has created or shares, except those of
+//! forwards. No token gets that user's rights as an admin of the room.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use super::publish;
 use super::request::{QueryOptions, parse_subject};
 use super::routes::{HandlerResult, json_response_with_schema};
 use crate::base::exit::{Failure, Happened};
-use crate::base::parse::{self, StartAt};
+use crate::base::parse;
 use crate::operations::open_rooms::entry::{describe, describe_deferred, describe_notice};
 use crate::operations::open_rooms::room::Room;
 use crate::operations::request::request_failure;
@@ -50,6 +51,7 @@ fn cached_consumer_handle(room: &Room, name: ConsumerName) -> crate::base::exit:
     }
     let jobs = room
         .bus
+        .without_admin_rights()
         .worker(room.subject.as_str(), name.as_str())
         .in_room(room.id)
         .require_consumer()
@@ -91,14 +93,12 @@ pub async fn create_consumer(
     let from = options.take("from", |text| parse::start_at(without_lease(text)))?;
     options.finish("from")?;
     let room = gate.rooms.get_fresh(&room).await?;
-    let moves = matches!(from, Some(StartAt::Message(_)));
     let start = match from {
         Some(from) => Some(from.resolve(room.bus.client(), room.id).await.during(format!("put consumer {name}"))?),
         None => None,
     };
-    // No token may purge, whatever the gate's user may.
-    let client = room.bus.client().keeping_skipped_jobs();
-    let put = client.change_consumer(room.id, &name, ConsumerSettings::default(), start, moves);
+    let bus = room.bus.without_admin_rights();
+    let put = bus.client().change_consumer(room.id, &name, ConsumerSettings::default(), start, false);
     let (consumer, answer) = put.await.during(format!("put consumer {name} of {}", room.subject))?;
     Ok(json_response_with_schema(
         "consumer",

@@ -26,7 +26,7 @@ pub struct Client {
     pub(crate) consumers_of: Option<Arc<unibus_proto::id::Handle>>,
     /// If true, advancing a consumer's position through this client leaves the skipped messages in the room, even if
     /// the user has the right to delete them.
-    pub(crate) keeps_skipped: bool,
+    pub(crate) without_admin_rights: bool,
     /// Checks each membership change that this client signs against what the device remembers, and records the change
     /// afterwards. `None` unless the client is bound to a key store.
     pub(crate) pins: Option<Arc<dyn Pins>>,
@@ -40,7 +40,7 @@ impl Clone for Client {
         Self {
             core: self.core.clone(),
             consumers_of: self.consumers_of.clone(),
-            keeps_skipped: self.keeps_skipped,
+            without_admin_rights: self.without_admin_rights,
             pins: self.pins.clone(),
             last_chain: self.last_chain.clone(),
         }
@@ -82,7 +82,7 @@ impl Client {
         Self {
             core: Core::new(platform, config, identity),
             consumers_of: None,
-            keeps_skipped: false,
+            without_admin_rights: false,
             pins: None,
             last_chain: Arc::default(),
         }

@@ -64,8 +64,8 @@ pub(super) fn parse_filter(rooms: &str) -> Result<SubjectFilter, Error> {
 #[compiled_once]
 impl Unibus {
     /// Creates the consumer of a room or a filter unless it exists. An existing consumer keeps its position, and the
-    /// settings that are not given. For [another user's](Self::with_consumers_of) consumer, the call changes nothing,
-    /// and fails if settings are given.
+    /// settings that are not given. The error is `FORBIDDEN` if another user has created it and it is not shared with this
+    /// user. If the bus [names an owner](Self::with_consumers_of), the call changes nothing, and fails if settings are given.
     ///
     /// Cancel safe: a cancelled call may have taken effect, and can be repeated.
     ///
@@ -82,7 +82,7 @@ impl Unibus {
 
         if let Some(owner) = self.client.consumers_of() {
             let is_unchanged = key.is_empty() && rate.is_none() && settings == ConsumerSettings::default();
-            let why = "found settings, which only the owner's workers may give; leave them out";
+            let why = "found settings together with an owner; leave out the owner, or the settings";
             return if is_unchanged { Ok(()) } else { Err(invalid_error(&format!("consumer {name} of {owner}"), why)) };
         }
 
@@ -132,19 +132,14 @@ impl Unibus {
     /// Returns the state of a consumer in each room that has it.
     pub(super) async fn list_consumers_named(&self, rooms: &str, name: &str) -> Result<Vec<Consumer>, Error> {
         let filter = parse_filter(rooms)?;
-        parse_consumer_name(name)?;
-        let select = |listed: Vec<Consumer>, subject: String| {
-            listed.into_iter().find(|consumer| consumer.name == name).map(|consumer| Consumer { subject, ..consumer })
-        };
-
+        let name = parse_consumer_name(name)?;
         let not_found = |place: String| {
-            let owner = self.client.consumers_of().unwrap_or(&self.identity().handle);
-            let shared = if self.client.consumers_of().is_some() { " that is shared with this user" } else { "" };
-            Error::new(ErrorCode::ConsumerNotFound, format!("{place}: found no consumer {name} of {owner}{shared}"))
+            let of_owner = self.client.consumers_of().map(|owner| format!(" of {owner}")).unwrap_or_default();
+            Error::new(ErrorCode::ConsumerNotFound, format!("{place}: found no consumer {name}{of_owner}"))
         };
 
         if let Some(room) = filter.as_subject() {
-            let found = select(self.client.consumers(&room).await?, room.to_string());
+            let found = self.client.find_consumer(&room, &name).await?;
             return Ok(vec![found.ok_or_else(|| not_found(format!("room {room}")))?]);
         }
 
@@ -152,17 +147,19 @@ impl Unibus {
         stored.retain(|room| room.policy.is_some_and(|policy| policy.persist));
         let mut found = Vec::new();
         let mut has_rooms = false;
+        let mut refusal = None;
         for room in stored {
-            match self.client.consumers(parse_room_id(&room)?).await {
+            match self.client.find_consumer(parse_room_id(&room)?, &name).await {
+                Err(error) if error.code == ErrorCode::Forbidden => refusal = Some(error),
                 Err(error) if is_consumer_gone(&error) => {}
                 listed => {
                     has_rooms = true;
-                    found.extend(select(listed?, room.subject));
+                    found.extend(listed?);
                 }
             }
         }
-        if has_rooms && found.is_empty() {
-            return Err(not_found(format!("the rooms of {filter}")));
+        if found.is_empty() && (has_rooms || refusal.is_some()) {
+            return Err(refusal.unwrap_or_else(|| not_found(format!("the rooms of {filter}"))));
         }
         Ok(found)
     }

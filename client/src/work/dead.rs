@@ -49,6 +49,13 @@ impl Unibus {
         Self { client: self.client.with_consumers_of(user), ..self.clone() }
     }
 
+    /// Returns a bus for a program that acts for callers with fewer rights. Even if the user is an admin of the room, it
+    /// works only on the consumers that the user has created or shares, and a work queue keeps the jobs that it skips.
+    #[doc(hidden)]
+    pub fn without_admin_rights(&self) -> Self {
+        Self { client: self.client.without_admin_rights(), ..self.clone() }
+    }
+
     /// Returns the dead letters of the consumer `name` in a room. Nothing is sent yet.
     ///
     /// ```no_run

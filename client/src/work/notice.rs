@@ -127,8 +127,8 @@ impl fmt::Display for Notice {
             ),
             Self::Capped { subject, unacked_max } => write!(
                 f,
-                "the consumer of {subject} gives all its workers together only {unacked_max} jobs at a time, so some of this \
-                 worker's handlers stay idle; raise the consumer's limit of unacknowledged jobs"
+                "the consumer of {subject} gives out only {unacked_max} jobs at a time, and one worker at most half of them, \
+                 so some of this worker's handlers stay idle; raise the consumer's limit of unacknowledged jobs"
             ),
         }
     }

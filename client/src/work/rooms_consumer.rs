@@ -89,7 +89,8 @@ impl RoomsConsumer {
                 }
                 platform.sleep(LAG_RETRY_PAUSE).await;
             }
-            let before = std::mem::replace(&mut named, client.find_work(filter, name, parked, left).await?);
+            let before =
+                std::mem::replace(&mut named, client.find_work(filter, name, parked, size.worker_id, left).await?);
             rooms.extend(&named);
             if rooms.is_empty() && (wait.is_zero() || platform.now() >= ends) {
                 return Ok(None);

@@ -57,7 +57,7 @@ enum Completion {
     /// The messages of a cancelled fetch have gone back to the consumer.
     CancelledFetchReleased,
     /// The room's consumers were listed, so that an in-order worker can check whether its first queued job may begin.
-    TurnChecked(Result<Vec<Consumer>, Error>),
+    TurnChecked(Result<Option<Consumer>, Error>),
 }
 
 struct WorkerLoop {
@@ -278,7 +278,7 @@ impl WorkerLoop {
                 }
                 Completion::Settled(count, events) => self.on_settled(count, events),
                 Completion::CancelledFetchReleased => {}
-                Completion::TurnChecked(consumers) => self.on_turn_checked(consumers),
+                Completion::TurnChecked(consumer) => self.on_turn_checked(consumer),
             },
             () = &mut self.settings.shutdown, if !self.is_draining => self.begin_shutdown(),
             Some(()) = OptionFuture::from(timer) => {}
@@ -317,7 +317,8 @@ impl WorkerLoop {
         self.jobs_wanted = free.saturating_add(self.prefetch);
         let batch_size = self.jobs_wanted.max(self.unreadable_in_a_row).min(BATCH_MESSAGES_MAX);
         let count_max = self.deliveries_left.min(batch_size as u64) as u32;
-        let batch_size = FetchSize { count_max, prefetch: (count_max as usize).saturating_sub(free) as u32 };
+        let prefetch = (count_max as usize).saturating_sub(free) as u32;
+        let batch_size = FetchSize { count_max, prefetch, worker_id: self.source.worker_id };
         let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         self.was_idle_at_last_fetch = self.unsettled_jobs == 0;
         self.found_nothing = false;
@@ -469,23 +470,23 @@ impl WorkerLoop {
         let source = self.source.clone();
         self.awaits_turn = true;
         self.steps.push(Box::pin(async move {
-            let consumers = source.retry_during_outage(|| source.client().consumers(room)).await;
-            Completion::TurnChecked(consumers)
+            Completion::TurnChecked(
+                source.retry_during_outage(|| source.client().find_consumer(room, &source.name)).await,
+            )
         }));
     }
 
-    fn on_turn_checked(&mut self, consumers: Result<Vec<Consumer>, Error>) {
+    fn on_turn_checked(&mut self, consumer: Result<Option<Consumer>, Error>) {
         self.awaits_turn = false;
-        let consumers = match consumers {
-            Ok(consumers) => consumers,
-            Err(error) if self.source.can_continue_after(&error) => Vec::new(),
+        let consumer = match consumer {
+            Ok(consumer) => consumer,
+            Err(error) if self.source.can_continue_after(&error) => None,
             Err(error) => return self.fail_and_shut_down(error),
         };
         let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
         let room = lease.room_id();
         // If the consumer is gone, the job waits, and its release reports that.
-        let own = consumers.iter().find(|consumer| consumer.name == self.source.name.as_str());
-        let acked_to = own.map_or(0, |consumer| consumer.acked_to);
+        let acked_to = consumer.map_or(0, |consumer| consumer.acked_to);
         let Turn::After(pause) = self.order.decide_turn(room, lease.sequence, acked_to) else { return };
 
         let leases = self.take_queued_jobs();

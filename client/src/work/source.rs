@@ -20,7 +20,7 @@ use super::rooms_consumer::is_consumer_gone;
 use super::{ConsumerSetup, Job, JobError, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
 use crate::bus::parse_room_id;
 use crate::e2e::{Opener, Refusal};
-use crate::transport::platform::timeout;
+use crate::transport::platform::{random, timeout};
 use crate::transport::warnings;
 use crate::{
     Client, Consumer, Error, ErrorCode, Fetched, Item, Position, Received, RoomKey, RoomsConsumer, SharedPlatform,
@@ -50,6 +50,8 @@ pub(super) struct JobSource {
     pub(super) bus: Unibus,
     pub(super) filter: SubjectFilter,
     pub(super) name: ConsumerName,
+    /// Identifies a running worker to the nodes, which let it hold at most half of a consumer's jobs.
+    pub(super) worker_id: u64,
     pub(super) job_timeout: Duration,
     pub(super) content_max: u64,
     delivers_unloaded_files: bool,
@@ -127,6 +129,7 @@ impl JobSource {
             bus: worker.bus.clone(),
             filter,
             name,
+            worker_id: u64::from_le_bytes(random(&client.core.platform)),
             job_timeout: worker.job_timeout,
             content_max: worker.content_max,
             delivers_unloaded_files: worker.delivers_unloaded_files,
@@ -291,7 +294,7 @@ impl JobSource {
                 adopted => adopted.map(drop),
             };
         };
-        if client.consumers(room.clone()).await?.iter().all(|consumer| consumer.name != self.name.as_str()) {
+        if client.find_consumer(room.clone(), &self.name).await?.is_none() {
             let settings = v1::ConsumerSettings::default();
             client.change_consumer(room.clone(), &self.name, settings, Some(Start::Earliest), false).await?;
         }
@@ -328,15 +331,13 @@ impl JobSource {
     /// and warns if so.
     pub(super) fn warn_if_capped(self: &Arc<Self>, room: RoomId) {
         let client = self.client().clone();
+        let name = self.name.clone();
         let source = Arc::downgrade(self);
         self.platform().spawn(Box::pin(async move {
-            let consumers = client.consumers(room).await.unwrap_or_default();
+            let Ok(Some(own)) = client.find_consumer(room, &name).await else { return };
             let Some(source) = source.upgrade() else { return };
-            let Some(own) = consumers.into_iter().find(|consumer| consumer.name == source.name.as_str()) else {
-                return;
-            };
             let unacked_max = own.settings.unwrap_or_default().unacked_max;
-            if (1..source.parallel).contains(&(unacked_max as usize)) {
+            if (1..source.parallel).contains(&(unacked_max.div_ceil(2) as usize)) {
                 source.queue_notice(Notice::Capped { subject: own.subject.into(), unacked_max });
             }
         }));
@@ -403,25 +404,21 @@ impl JobSource {
         &self,
         wanted: &(dyn Fn(&v1::Consumer) -> bool + Sync),
     ) -> Result<Option<v1::Consumer>, Error> {
-        let is_wanted = |consumer: &v1::Consumer| consumer.name == self.name.as_str() && wanted(consumer);
         if let Some(room) = &self.room {
-            return Ok(self.client().consumers(room.clone()).await?.into_iter().find(is_wanted));
+            return Ok(self.client().find_consumer(room.clone(), &self.name).await?.filter(wanted));
         }
 
-        // One call covers all rooms, unless the user has more consumers than it lists.
-        if self.client().consumers_of().is_none() {
-            let listed = self.client().list_consumers(None, false).await?;
-            let is_selected =
-                |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
-            let found = listed.consumers.iter().filter(is_selected).find(|consumer| is_wanted(consumer));
-            // The list begins with those that have most to do, so none has work after one that has none.
-            let is_idle = |last: &v1::Consumer| last.undelivered == 0 && last.unacked == 0 && last.dead == 0;
-            if found.is_some() || !listed.more || listed.consumers.last().is_some_and(is_idle) {
-                return Ok(found.cloned());
-            }
+        // One call covers all rooms, unless more have the consumer than it lists.
+        let listed = self.client().list_consumers_named(None, &self.name).await?;
+        let is_selected = |consumer: &&v1::Consumer| consumer.subject.parse().is_ok_and(|it| self.filter.matches(&it));
+        let found = listed.consumers.iter().filter(is_selected).find(|consumer| wanted(consumer));
+        // The list begins with those that have most to do, so none has work after one that has none.
+        let is_idle = |last: &v1::Consumer| last.undelivered == 0 && last.unacked == 0 && last.dead == 0;
+        if found.is_some() || !listed.more || listed.consumers.last().is_some_and(is_idle) {
+            return Ok(found.cloned());
         }
         for room in self.client().list_rooms(Some(&self.filter)).await? {
-            match self.client().consumers(parse_room_id(&room)?).await.map(|all| all.into_iter().find(is_wanted)) {
+            match self.client().find_consumer(parse_room_id(&room)?, &self.name).await.map(|it| it.filter(wanted)) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Err(error) if error.is_transient() => return Err(error),
                 // The room is gone, or is of a kind that has no consumers for this user.
@@ -566,8 +563,8 @@ impl JobSource {
         }
 
         // The limit may have been raised, so no job is given up on an old value.
-        let consumers = self.retry_during_outage(|| self.client().consumers(room)).await?;
-        let state = consumers.into_iter().find(|consumer| consumer.name == self.name.as_str()).unwrap_or_default();
+        let state =
+            self.retry_during_outage(|| self.client().find_consumer(room, &self.name)).await?.unwrap_or_default();
         let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
         self.deliveries_max.lock().insert(room, deliveries_max);
         Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < state.dead_max.max(DEAD_MAX)))

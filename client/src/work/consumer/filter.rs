@@ -23,7 +23,7 @@ unary!(wait find_work, "WorkService/FindWork", v1::FindWorkRequest, v1::FindWork
 pub struct ConsumerUpdate {
     change: v1::ConsumerChange,
     key_header: String,
-    from_earliest: bool,
+    from_latest: bool,
 }
 
 impl ConsumerUpdate {
@@ -64,9 +64,10 @@ impl ConsumerUpdate {
         Self { key_header: header.into(), ..self }
     }
 
-    /// Sets whether a new consumer reads existing rooms from their first message, instead of after their newest one.
+    /// Sets whether a new consumer reads existing rooms from their first message, as it does by default, or after their
+    /// newest one.
     pub fn earliest(self, from_earliest: bool) -> Self {
-        Self { from_earliest, ..self }
+        Self { from_latest: !from_earliest, ..self }
     }
 }
 
@@ -125,6 +126,7 @@ impl Client {
         filter: &SubjectFilter,
         name: &ConsumerName,
         parked: &[RoomId],
+        worker_id: u64,
         wait: Duration,
     ) -> Result<Vec<RoomId>, Error> {
         let wait = wait.min(self.core.config.attempt_timeout.min(self.core.config.patience) / 2);
@@ -135,7 +137,7 @@ impl Client {
             name: self.consumer_name(name),
             wait_ms,
             parked_room_ids,
-            worker_id: 0,
+            worker_id,
         };
         let found = self.core.find_work(&self.core.target(Target::Any), request).await?;
         Ok(found.room_ids.iter().filter_map(|id| RoomId::from_bytes(id).ok()).collect())
@@ -149,8 +151,9 @@ impl Client {
         update: ConsumerUpdate,
     ) -> Result<(), Error> {
         if let Some(user) = self.consumers_of() {
-            let message =
-                format!("consumer {name} of {user}: only {user} can change it for a whole filter; name a room");
+            let message = format!(
+                "consumer {name} of {user}: found an owner together with a filter; leave out the owner, or name a room"
+            );
             return Err(Error::new(ErrorCode::Invalid, message));
         }
         if let Some(rate) = update.change.rate {
@@ -162,7 +165,7 @@ impl Client {
             kind: kind.into(),
             change: Some(update.change),
             key_header: update.key_header,
-            from_earliest: update.from_earliest,
+            from_earliest: !update.from_latest,
         };
         self.core.change_filter(&self.core.target(Target::Any), request).await.map(drop)
     }

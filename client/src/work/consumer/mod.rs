@@ -1,4 +1,4 @@
-//! Consumers: a durable position in a room, shared by any number of a user's processes. Each message is delivered to
+//! Consumers: a durable position in a room, shared by any number of processes. Each message is delivered to
 //! one of those processes, and is redelivered until it is acknowledged.
 //!
 //! This file manages consumers. `fetch.rs` sends a fetch, `open_fetch.rs` recovers a cancelled one, `settle.rs` reports
@@ -59,11 +59,13 @@ pub(crate) struct FetchSize {
     pub count_max: u32,
     /// Number of those messages that will wait for a free handler.
     pub prefetch: u32,
+    /// The id under which a worker's fetches count together towards its share of the jobs; 0 for a single batch.
+    pub worker_id: u64,
 }
 
 impl From<u32> for FetchSize {
     fn from(count_max: u32) -> Self {
-        Self { count_max, prefetch: 0 }
+        Self { count_max, prefetch: 0, worker_id: 0 }
     }
 }
 
@@ -92,8 +94,9 @@ impl FetchAnswer {
 pub struct Consumer {
     core: Arc<Core>,
     room: RoomKey,
-    /// The consumer's name as requests carry it: `user/name` if it belongs to another user.
+    /// The consumer's name as requests carry it: `user/name` if the client names its owner.
     name: Arc<str>,
+    without_admin_rights: bool,
     /// The duration of a lease on a job (the ack wait) in milliseconds, as the last fetch reported it. Before the first
     /// fetch, this is the shortest possible duration.
     ack_wait_ms: Arc<AtomicU64>,
@@ -108,6 +111,7 @@ impl Clone for Consumer {
             core: self.core.clone(),
             room: self.room.clone(),
             name: self.name.clone(),
+            without_admin_rights: self.without_admin_rights,
             ack_wait_ms: self.ack_wait_ms.clone(),
             missed: self.missed.clone(),
             fetched_ranges: self.fetched_ranges.clone(),
@@ -117,22 +121,20 @@ impl Clone for Consumer {
 
 #[compiled_once]
 impl Client {
-    /// Returns a client whose consumer calls refer to the consumers of `user`. Admins of a room may do everything with
-    /// those consumers except create them. Users with whom a consumer is [shared](ConsumerUpdate::share_with) may work
-    /// with it and with its dead letters.
+    /// Returns a client whose consumer calls refer only to the consumers that `user` has created. That is needed only
+    /// where several consumers of a room have one name.
     #[doc(hidden)]
     pub fn with_consumers_of(&self, user: Handle) -> Self {
         Self { consumers_of: (user != self.identity().handle).then(|| user.into()), ..self.clone() }
     }
 
-    /// Returns a client for a program that acts for callers with fewer rights. A work queue keeps the jobs that this
-    /// client's [`change_consumer`](Self::change_consumer) skips, even if the user may purge the room.
-    #[doc(hidden)]
-    pub fn keeping_skipped_jobs(&self) -> Self {
-        Self { keeps_skipped: true, ..self.clone() }
+    /// Returns a client for a program that acts for callers with fewer rights. Even if the user is an admin of the room,
+    /// it works only on the consumers that the user has created or shares, and a work queue keeps the jobs that it skips.
+    pub(crate) fn without_admin_rights(&self) -> Self {
+        Self { without_admin_rights: true, ..self.clone() }
     }
 
-    /// Returns the user to whose consumers this client refers; `None` if they are the caller's own.
+    /// Returns the user to whose consumers this client refers; `None` if it finds them by their names alone.
     #[doc(hidden)]
     pub fn consumers_of(&self) -> Option<&Handle> {
         self.consumers_of.as_deref()
@@ -160,7 +162,7 @@ impl Client {
         Ok((answer.consumer.ok_or_else(missing_consumer_error)?, answer.created))
     }
 
-    /// Creates a consumer that begins at `start`, or else after the newest message. If the consumer exists, the call
+    /// Creates a consumer that begins at `start`, or else at the earliest message. If the consumer exists, the call
     /// changes the settings that are not 0 and, if `moves` is set, the position. Unacknowledged deliveries before the
     /// new position are kept.
     ///
@@ -202,7 +204,7 @@ impl Client {
             keeps_unset: true,
             moves,
             key_header: key.into(),
-            keeps_skipped: self.keeps_skipped,
+            keeps_skipped: self.without_admin_rights,
             ..v1::PutConsumerRequest::default()
         };
         let mut answer = self.core.put_consumer(&self.core.target(Target::Any), request).await?;
@@ -367,7 +369,28 @@ impl Client {
         rate.check().map_err(|why| Error::new(ErrorCode::Invalid, format!("consumer {name}: {why}")))
     }
 
-    /// Lists the caller's consumers of a room, ordered by name.
+    /// Returns the state of a room's consumer, or `None` if there is none of that name. The error is `FORBIDDEN` if the
+    /// caller may not work on it.
+    pub async fn find_consumer(
+        &self,
+        room: impl Into<RoomKey>,
+        name: &ConsumerName,
+    ) -> Result<Option<v1::Consumer>, Error> {
+        Ok(self.list_consumers_named(Some(room.into()), name).await?.consumers.pop())
+    }
+
+    /// Lists the consumers that `name` means in one room, or else in the 100 rooms in which they have the most work.
+    pub(crate) async fn list_consumers_named(
+        &self,
+        room: Option<RoomKey>,
+        name: &ConsumerName,
+    ) -> Result<v1::ListConsumersResponse, Error> {
+        let room = room.as_ref().map(RoomKey::wire);
+        let request = v1::ListConsumersRequest { room, name: self.consumer_name(name), ..Default::default() };
+        self.core.list_consumers(&self.core.target(Target::Any), request).await
+    }
+
+    /// Lists the consumers that the caller has created in a room, ordered by name.
     pub async fn consumers(&self, room: impl Into<RoomKey>) -> Result<Vec<v1::Consumer>, Error> {
         let mut found = self.list_consumers(Some(room.into()), self.consumers_of.is_some()).await?.consumers;
         found.retain(|consumer| self.consumers_of().is_none_or(|user| consumer.user == user.as_str()));
@@ -428,6 +451,7 @@ impl Client {
             core: self.core.clone(),
             room: room.into(),
             name,
+            without_admin_rights: self.without_admin_rights,
             ack_wait_ms,
             missed: Arc::default(),
             fetched_ranges: Arc::default(),
@@ -452,9 +476,9 @@ impl Consumer {
     }
 
     async fn fetch_with_id(&self, fetch_id: u64, size: FetchSize, wait: Duration) -> Result<FetchAnswer, Error> {
-        let FetchSize { count_max, prefetch } = size;
-        self.fetch_with_request(v1::FetchRequest { fetch_id, count_max, prefetch, ..v1::FetchRequest::default() }, wait)
-            .await
+        let FetchSize { count_max, prefetch, worker_id } = size;
+        let request = v1::FetchRequest { fetch_id, count_max, prefetch, worker_id, ..v1::FetchRequest::default() };
+        self.fetch_with_request(request, wait).await
     }
 
     /// Fetches on behalf of another program. If that program does not get the messages, a fetch with the same `key`
@@ -471,6 +495,7 @@ impl Consumer {
     async fn fetch_with_request(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<FetchAnswer, Error> {
         request.room = Some(self.room.wire());
         request.name = self.name.to_string();
+        request.without_admin_rights = self.without_admin_rights;
         let platform = &self.core.platform;
         let ends = platform.now() + wait;
         loop {

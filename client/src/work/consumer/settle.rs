@@ -154,7 +154,12 @@ impl Consumer {
     }
 
     async fn send_ack_request(&self, request: v1::AckRequest) -> Result<v1::AckResponse, Error> {
-        let request = v1::AckRequest { room: Some(self.room.wire()), name: self.name.to_string(), ..request };
+        let request = v1::AckRequest {
+            room: Some(self.room.wire()),
+            name: self.name.to_string(),
+            without_admin_rights: self.without_admin_rights,
+            ..request
+        };
         self.core.ack(&self.core.target(Target::Any), request).await
     }
 }

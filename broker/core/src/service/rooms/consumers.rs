@@ -106,7 +106,10 @@ impl<E: Env> Service<E> {
         validate_key_header(&target.name, &request.key_header)?;
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
-        let must_exist = request.must_exist || target.user != target.actor;
+        let replica = self.shards().group(target.permit.shard)?;
+        let exists =
+            replica.view(|it| it.consumer_shared_with(target.permit.room, &target.user, &target.name)).is_some();
+        let mut must_exist = request.must_exist || target.user != target.actor;
         let is_forward = target.name.as_str().starts_with(FORWARD_PREFIX);
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => start,
@@ -115,7 +118,14 @@ impl<E: Env> Service<E> {
             None if is_forward && !target.permit.row.until_acked => From::Latest(Latest {}),
             None => From::Earliest(Earliest {}),
         };
-        let next_sequence = self.start_position(&target.permit, start).await?;
+        let next_sequence = match self.start_position(&target.permit, start).await {
+            // A start script goes on naming a message that the room has deleted long ago.
+            Err(failure) if failure.code == ErrorCode::OutOfRange && exists && !request.moves => {
+                must_exist = true;
+                0
+            }
+            found => found?,
+        };
         let put = ConsumerPut {
             consumer: target.to_consumer_ref(),
             settings: request.settings,
@@ -134,7 +144,6 @@ impl<E: Env> Service<E> {
         match self.shards().propose_and_see(target.permit.shard, Command::ConsumerPut(put)).await? {
             (_, Reply::Consumer(mut reply)) => {
                 let AuthorizedConsumer { permit, user, name, .. } = target;
-                let replica = self.shards().group(permit.shard)?;
                 let undelivered =
                     replica.view(|machine| machine.consumer_backlog(permit.room, &user, &name)).unwrap_or(0);
                 reply.consumer = reply.consumer.map(|it| Consumer {
