@@ -60,15 +60,14 @@ func (c *Consumer) states(ctx context.Context) iter.Seq2[*v1.Consumer, error] {
 		if err := c.prepare(ctx); err != nil {
 			return err
 		}
-		owner, name, isShared := c.parts()
 		seen := map[string]bool{}
 		list := func(room *v1.RoomRef) (hasMore bool, err error) {
-			listed, err := c.service.ListConsumers(ctx, &v1.ListConsumersRequest{Room: room, OfAllUsers: isShared})
+			listed, err := c.service.ListConsumers(ctx, &v1.ListConsumersRequest{Room: room, Name: c.name})
 			if err != nil {
 				return false, fault.Harmless(err)
 			}
 			for _, state := range listed.Consumers {
-				if state.User == owner && state.Name == name && names.Matches(c.filter, state.Subject) && err == nil {
+				if names.Matches(c.filter, state.Subject) && err == nil {
 					seen[state.Subject] = true
 					err = emit(state)
 				}
@@ -80,10 +79,10 @@ func (c *Consumer) states(ctx context.Context) iter.Seq2[*v1.Consumer, error] {
 			if _, err := list(c.refOf(c.filter)); err != nil || len(seen) > 0 {
 				return err
 			}
-			return fault.New(fault.ConsumerNotFound, "room %s has no consumer %s that this user may see", c.filter, c.name)
+			return fault.New(fault.ConsumerNotFound, "room %s has no consumer %s", c.filter, c.name)
 		}
 
-		// One call covers all rooms, unless the user has more consumers than it lists.
+		// One call covers all rooms, unless more have the consumer than it lists.
 		hasMore, err := list(nil)
 		if err != nil || !hasMore && len(seen) > 0 {
 			return err
@@ -104,7 +103,7 @@ func (c *Consumer) states(ctx context.Context) iter.Seq2[*v1.Consumer, error] {
 			}
 		}
 		if len(rooms) > 0 && len(seen) == 0 {
-			const problem = "no room of %s has a consumer %s that this user may see"
+			const problem = "no room of %s has a consumer %s that this user may use"
 			return fault.New(fault.ConsumerNotFound, problem, c.filter, c.name)
 		}
 		return nil

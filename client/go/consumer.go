@@ -67,7 +67,7 @@ func DeliveriesMax(count int) ConsumerOption {
 }
 
 // UnackedMax sets the number of jobs that all workers together may hold in each room, at most 1,024. The default
-// is 256.
+// is 512. One worker or batch gets at most half of them.
 func UnackedMax(count int) ConsumerOption { return func(o *consumerOptions) { o.unackedMax = count } }
 
 // Rate limits the deliveries in each room to count per period, for all workers together. The count is at most 1,000,000,
@@ -87,7 +87,7 @@ func StartAtSequence(sequence uint64) ConsumerOption {
 // OrderBy names the header with the ordering key of a new consumer. Jobs with the same key run one after another.
 func OrderBy(header string) ConsumerOption { return func(o *consumerOptions) { o.keyHeader = header } }
 
-// Owner selects the consumer of another user, who has shared it. Such a consumer is neither created nor changed, so
+// Owner chooses among several consumers of a room that have one name. The consumer is neither created nor changed, so
 // settings are [ErrInvalid], and a start is ignored. The empty name has no effect.
 func Owner(user string) ConsumerOption { return func(o *consumerOptions) { o.owner = user } }
 
@@ -132,8 +132,8 @@ func (c *Consumer) check() error {
 	case c.unackedMax < 0 || c.unackedMax > unackedMaxLimit:
 		return fault.New(fault.Invalid, "consumer %s: UnackedMax is %d, expected 1 to 1,024", c.name, c.unackedMax)
 	case isShared && (hasSettings || c.unackedMax != 0 || c.rate != nil || c.keyHeader != ""):
-		err := fault.New(fault.Invalid, "consumer %s: found a setting, which only the owner's workers can make", c.name)
-		return fault.Advise(err, "leave the option out; the settings of the owner hold for all workers")
+		err := fault.New(fault.Invalid, "consumer %s: found a setting together with an owner", c.name)
+		return fault.Advise(err, "leave out the owner, or the setting")
 	case c.start != earliest && c.start != latest && !names.IsSubject(c.filter):
 		const problem = "consumer %s: found StartAtSequence with the filter %s, expected a single room"
 		return fault.New(fault.Invalid, problem, c.name, c.filter)

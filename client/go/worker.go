@@ -73,6 +73,7 @@ func (c *Consumer) run(ctx context.Context, handler func(context.Context, *Messa
 	if err != nil {
 		return err
 	}
+	w.id = rand.Uint64() | 1
 	p := &pool{worker: w, workOptions: o, handler: handler, slots: make(chan struct{}, o.parallel)}
 	p.claims.running = map[scope]bool{}
 	p.order.pauses = map[string]time.Duration{}
@@ -192,16 +193,13 @@ func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error
 
 // stateIn returns the state of the consumer in a room. It does not wait out an outage.
 func (c *Consumer) stateIn(ctx context.Context, room *v1.RoomRef) (*v1.Consumer, error) {
-	owner, name, isShared := c.parts()
-	request := &v1.ListConsumersRequest{Room: room, OfAllUsers: isShared}
+	request := &v1.ListConsumersRequest{Room: room, Name: c.name}
 	listed, err := c.service.ListConsumers(ctx, request, transport.Route{Patience: failoverTime})
 	if err != nil {
 		return nil, err
 	}
-	for _, state := range listed.Consumers {
-		if state.User == owner && state.Name == name {
-			return state, nil
-		}
+	if len(listed.Consumers) > 0 {
+		return listed.Consumers[0], nil
 	}
 	return nil, fault.New(fault.ConsumerNotFound, "consumer %s of %s was removed", c.name, c.filter)
 }
@@ -209,8 +207,8 @@ func (c *Consumer) stateIn(ctx context.Context, room *v1.RoomRef) (*v1.Consumer,
 // warnIfCapped warns if the consumer of a room delivers fewer jobs at a time than the worker has handlers.
 func (p *pool) warnIfCapped(ctx context.Context, room *v1.RoomRef) {
 	state, _ := p.stateIn(ctx, room)
-	if limit := int(state.GetSettings().GetUnackedMax()); 0 < limit && limit < p.parallel {
-		const problem = "the consumer gives all its workers together only %d jobs at a time, so some handlers stay idle"
+	if limit := int(state.GetSettings().GetUnackedMax()); 0 < limit && (limit+1)/2 < p.parallel {
+		const problem = "the consumer gives out only %d jobs at a time, and one worker at most half, so some handlers stay idle"
 		fault.Warn("WORKER_CAPPED", fmt.Sprintf(problem, limit),
 			"room", state.Subject, "consumer", p.name, "parallel", p.parallel,
 			"remedy", "raise the consumer's limit with the option UnackedMax")
@@ -267,6 +265,8 @@ type worker struct {
 	Consumer
 	reader  *e2e.Reader
 	history uint64
+	// id lets the nodes limit a running worker to half of a consumer's jobs. It is 0 for batches, which count singly.
+	id uint64
 	// deferred is the last job that could not be read, until it can be read or no longer waits.
 	deferred *deferral
 	// parked holds the rooms that this device refuses or whose jobs wait for their turn, by id.
@@ -337,7 +337,7 @@ func (w *worker) round(
 		return fetch(ctx, w.room.id, waitMs)
 	}
 
-	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs, ParkedRoomIds: w.parkedRooms()}
+	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs, ParkedRoomIds: w.parkedRooms(), WorkerId: w.id}
 	for _, room := range w.parked {
 		request.WaitMs = min(request.WaitMs, millis(time.Until(room.until)))
 	}
@@ -370,6 +370,7 @@ func (w *worker) fetch(
 		CountMax: uint32(count),
 		WaitMs:   waitMs,
 		FetchId:  rand.Uint64() | 1,
+		WorkerId: w.id,
 	}
 	answer, err := w.service.Fetch(lasting, request)
 	if err != nil {
