@@ -106,7 +106,8 @@ fn a_consumer_changes_only_in_what_is_named() {
         assert!(list.contains(kept), "{kept}: {list}");
     }
     assert_eq!(node.ok("consumer put jobs.put w --from earliest"), "w\tkept\tnext sequence 4\n");
-    assert_eq!(node.ok("consumer put jobs.put w --from 2"), "w\tmoved\tfrom sequence 4 to 2\n");
+    assert_eq!(node.ok("consumer put jobs.put w --from 2"), "w\tkept\tnext sequence 4\n");
+    assert_eq!(node.ok("consumer reset jobs.put w --to 2"), "w\tmoved\tfrom sequence 4 to 2\n");
     assert_eq!(node.shell("u consume jobs.put w --raw --until-empty").out, "two\nthree\n");
 }
 
@@ -118,9 +119,9 @@ fn workers_get_what_a_file_holds() {
     node.ok("blob put jobs.file f.txt");
     let said = node.shell("u consume jobs.file w --until-empty -- sh -c 'wc -c; echo $UNIBUS_FILE'");
     assert_eq!((said.code, &*said.out), (Some(0), "10\nf.txt\n"), "{}", said.err);
-    node.ok("consumer put jobs.file w --from 1");
+    node.ok("consumer reset jobs.file w --to 1");
     assert_eq!(node.shell("u consume jobs.file w --until-empty --raw | cat").out, "hello file");
-    node.ok("consumer put jobs.file w --from 1");
+    node.ok("consumer reset jobs.file w --to 1");
     assert!(node.ok("consume jobs.file w --until-empty").ends_with("\thello file\n"));
 }
 

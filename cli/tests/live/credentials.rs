@@ -8,9 +8,10 @@ use unibus_client::{Credentials, ErrorCode, Unibus};
 
 use crate::node::{Node, Said};
 
-/// Defines `svc`, which runs `unibusctl` in an empty directory with only the bundle of the service `billing`.
+/// Defines `svc`, which runs `unibusctl` in an empty directory with only the bundle of the service `billing`, or of
+/// the one in `$WHO`.
 const SERVICE: &str = r#"mkdir -p empty; svc() (
-    line=$(cat billing.credentials); cd empty
+    line=$(cat ${WHO:-billing}.credentials); cd empty
     unset HOME XDG_CONFIG_HOME XDG_DATA_HOME
     UNIBUS_CREDENTIALS=$line TMPDIR=$PWD unibusctl "$@"
 )"#;
@@ -91,16 +92,53 @@ fn a_service_without_a_disk_is_told_about_forward_secret_rooms() {
 fn a_shared_consumer_gives_each_job_to_one_of_its_users_and_admins_repair_any() {
     let node = with_service();
     ok(&node, "u consumer put jobs.in w && svc consumer put jobs.in own && seq 3 | u pub jobs.in --lines");
-    fails(&node, "svc consumer dead list jobs.in w --owner alice", 4, "--share billing");
+    fails(&node, "svc consumer put jobs.in w", 4, "`unibusctl consumer put jobs.in w --share billing`");
+    fails(&node, "svc consume jobs.in w", 4, "`unibusctl consumer remove jobs.in w`");
 
     node.ok("consumer put jobs.in w --share billing");
-    assert_eq!(ok(&node, "svc consume jobs.in w --owner alice --count 1 -- cat"), "1\n");
-    assert_eq!(node.ok("consume jobs.in w --until-empty --raw"), "2\n3\n");
-    fails(&node, "svc consumer pause jobs.in w --owner alice", 4, "only alice and the admins");
+    assert_eq!(ok(&node, "svc consumer put jobs.in w --ack-wait 1m"), "w\tchanged\tnext sequence 0\n");
+    assert_eq!(ok(&node, "svc consume jobs.in w --count 1 -- cat"), "1\n");
+    assert_eq!(ok(&node, "svc consume jobs.in w --owner alice --count 1 -- cat"), "2\n");
+    assert_eq!(node.ok("consume jobs.in w --until-empty --raw"), "3\n");
+    fails(&node, "svc consumer pause jobs.in w", 4, "only alice and the admins");
 
+    node.ok("consumer put jobs.in own --rate 10/s");
+    assert_eq!(node.ok("consumer list jobs.in | cut -f1,12,15"), "w\t-\talice\nown\t10/s\tbilling\n");
     assert!(node.ok("consumer list jobs.in --all").contains("billing\town\t"));
-    node.ok("consumer remove jobs.in own --owner billing");
-    assert_eq!(ok(&node, "svc consumer list jobs.in"), "");
+    node.ok("consumer remove jobs.in own");
+    assert_eq!(ok(&node, "svc consumer list jobs.in | cut -f1"), "w\n");
+}
+
+#[test]
+fn a_rewritten_worker_takes_a_filter_over_and_outlasts_the_first_one() {
+    let node = with_service();
+    node.ok("service new rewrite --room jobs.in && seq 2 | u pub jobs.in --lines");
+    assert_eq!(ok(&node, "svc consumer put 'jobs.>' w >&2 && svc consume 'jobs.>' w --count 1 -- cat"), "1\n");
+    fails(&node, "WHO=rewrite svc consumer put 'jobs.>' w", 4, "`unibusctl consumer put 'jobs.>' w --share rewrite`");
+
+    node.ok("consumer put 'jobs.>' w --share rewrite --deliveries-max 7");
+    assert_eq!(ok(&node, "WHO=rewrite svc consume 'jobs.>' w --count 1 -- cat"), "2\n");
+    node.ok("room create jobs.both && u room member add jobs.both billing && u room member add jobs.both rewrite");
+    node.ok("user revoke billing --yes && u room create jobs.late && u room member add jobs.late rewrite");
+    node.ok("pub jobs.in in && u pub jobs.both both && u pub jobs.late late");
+
+    assert_eq!(ok(&node, "WHO=rewrite svc consume 'jobs.>' w --until-empty --lines | sort"), "both\nin\nlate\n");
+    let listed: Value = serde_json::from_str(&node.ok("consumer list 'jobs.>' --json")).unwrap();
+    let limits: Vec<_> = listed["consumers"].as_array().unwrap().iter().map(|it| &it["deliveries_max"]).collect();
+    assert_eq!(limits, [7, 7, 7]);
+
+    node.ok("consumer remove 'jobs.>' w && u room create jobs.last && u room member add jobs.last rewrite");
+    assert_eq!(node.ok("consumer list 'jobs.>'"), "");
+}
+
+#[test]
+fn a_filter_uses_the_consumer_that_an_admin_has_prepared_in_one_room() {
+    let node = with_service();
+    node.ok("consumer put jobs.in w --key host --share billing && u pub jobs.in job");
+
+    assert_eq!(ok(&node, "svc consume 'jobs.>' w --until-empty -- cat"), "job");
+
+    assert_eq!(node.ok("consumer list jobs.in | cut -f1,8,11"), "w\t0\thost\n");
 }
 
 #[test]

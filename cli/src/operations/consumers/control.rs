@@ -221,14 +221,14 @@ impl RemovedConsumer {
         }
         if self.kept > 0 {
             summary = summary.warn(WarningCode::FiltersOverlap.with(format!(
-                "consumer {name} stays in {}, which another of your filters still selects; to remove it \
-                 there, name that filter or each room\nnext: unibusctl consumer list '{rooms}'",
+                "consumer {name} stays in {}, which another filter still selects or where another user has \
+                 created it; to remove it there, name that filter or each room\nnext: unibusctl consumer list '{rooms}'",
                 count(self.kept, "room")
             )));
         }
         if !self.existed {
             summary = summary.hint(format!(
-                "you have no consumer {name} in {rooms}, so nothing was removed\nnext: unibusctl consumer list \
+                "found no consumer {name} in {rooms}, so nothing was removed\nnext: unibusctl consumer list \
                  '{rooms}'"
             ));
         }

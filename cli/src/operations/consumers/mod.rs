@@ -25,7 +25,7 @@ const CONCURRENT_LOOKUPS: usize = 32;
 
 /// The consumers that a command applies to: those with one name, in one room or in all rooms that match a filter.
 pub struct ConsumerSelection {
-    /// The client for the consumers' requests. If `--owner` was given, it acts on that user's consumers (see
+    /// The client for the consumers' requests. If `--owner` was given, it acts only on that user's consumers (see
     /// [`of_owner`]).
     pub client: Client,
     pub rooms: SubjectFilter,
@@ -45,11 +45,10 @@ pub struct ChangedConsumer<'a> {
 /// What an operation has done to one consumer.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
-    /// `consumer put` has created, moved or reconfigured the consumer, or left it unchanged.
+    /// `consumer put` has created or reconfigured the consumer, or left it unchanged.
     Put {
         consumer: &'a Consumer,
         created: bool,
-        moved_from: Option<u64>,
         has_settings: bool,
     },
     /// The consumer's read position was moved away from the sequence number `from`. A reset to `undo_to` reverts the
@@ -77,7 +76,7 @@ impl ChangedConsumer<'_> {
     pub fn line(&self) -> String {
         let words = match self.change {
             Change::Put { consumer, created: true, .. } => format!("made\tnext sequence {}", consumer.next_sequence),
-            Change::Put { consumer, moved_from: Some(from), .. } | Change::Reset { consumer, from, .. } => {
+            Change::Reset { consumer, from, .. } => {
                 format!("moved\tfrom sequence {from} to {}", consumer.next_sequence)
             }
             Change::Put { consumer, has_settings, .. } => {
@@ -98,7 +97,7 @@ impl ChangedConsumer<'_> {
     }
 }
 
-/// Returns a client that acts on the consumers of `owner`, or on the caller's own consumers if `owner` is `None`.
+/// Returns a client that acts only on the consumers of `owner`, or finds them by their names if `owner` is `None`.
 pub fn of_owner(client: Client, owner: Option<&Handle>) -> Client {
     owner.map_or_else(|| client.clone(), |owner| client.with_consumers_of(owner.clone()))
 }
@@ -111,17 +110,21 @@ pub fn owner_flag(client: &Client) -> String {
 
 /// Fetches the settings and state of the consumer `name` in a room. Fails if it does not exist.
 pub async fn find(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<Consumer> {
-    let found = client.consumers(subject).await.during(format!("consumer {name} of {subject}"))?;
-    pick(found, subject, name)
+    find_in_room(client, subject, name).await?.ok_or_else(|| not_found_error(subject, name))
+}
+
+async fn find_in_room(client: &Client, subject: &Subject, name: &ConsumerName) -> Result<Option<Consumer>> {
+    client.find_consumer(subject, name).await.during(format!("consumer {name} of {subject}"))
 }
 
 /// Returns the consumer `name` from `found`, the consumers of the room `subject`. Fails if it is not among them.
 pub fn pick(found: Vec<Consumer>, subject: &Subject, name: &ConsumerName) -> Result<Consumer> {
-    found.into_iter().find(|consumer| consumer.name == name.as_str()).ok_or_else(|| {
-        let message = format!("consumer {name}: you have no consumer with that name in {subject}");
-        Failure::of_code(ErrorCode::ConsumerNotFound, message)
-            .remedy(format!("unibusctl consumer put {subject} {name} --from earliest"))
-    })
+    found.into_iter().find(|consumer| consumer.name == name.as_str()).ok_or_else(|| not_found_error(subject, name))
+}
+
+fn not_found_error(subject: &Subject, name: &ConsumerName) -> Failure {
+    Failure::of_code(ErrorCode::ConsumerNotFound, format!("consumer {name}: {subject} has no consumer with that name"))
+        .remedy(format!("unibusctl consumer put {subject} {name}"))
 }
 
 /// Lists a room's consumers with their workers. With `of_all`, it includes those of every user that the caller may see;
@@ -190,8 +193,9 @@ pub async fn subjects_with(client: &Client, rooms: &SubjectFilter, name: &Consum
     }
     let with: Vec<_> = find_in_rooms(client, found, name).await?.into_iter().map(|(subject, _)| subject).collect();
     if with.is_empty() && !has_filter_consumer(client, rooms, name).await? {
-        let message = format!("consumer {name}: you have no consumer with that name in any room that matches {rooms}");
-        let remedy = format!("unibusctl consumer put '{rooms}' {name} --from earliest");
+        let message =
+            format!("consumer {name}: no room that matches {rooms} has a consumer with that name that you may use");
+        let remedy = format!("unibusctl consumer put '{rooms}' {name}");
         return Err(Failure::of_code(ErrorCode::ConsumerNotFound, message).remedy(remedy));
     }
     Ok(with)
@@ -203,23 +207,24 @@ pub async fn rooms_with(client: &Client, rooms: &SubjectFilter, name: &ConsumerN
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }
 
-/// Looks up the consumer `name` in each of `subjects`, and returns the rooms that have it, each with its consumer.
+/// Looks up the consumer `name` in each of `subjects`, and returns the rooms that have it, each with its consumer. It
+/// leaves out those in which the caller may not use it, and those that the caller may not read.
 async fn find_in_rooms(
     client: &Client,
     subjects: Vec<Subject>,
     name: &ConsumerName,
 ) -> Result<Vec<(Subject, Consumer)>> {
     let look_up = async |subject: Subject| {
-        let found = none_if_unreadable(list_room_consumers(client, &subject).await)?;
-        let found = found.into_iter().find(|consumer| consumer.name == name.as_str());
-        Ok::<_, Failure>(found.map(|consumer| (subject, consumer)))
+        let is_out_of_reach = |failure: &Failure| {
+            [ErrorCode::RoomNotFound, ErrorCode::Forbidden].iter().any(|code| failure.code == code.as_str())
+        };
+        match find_in_room(client, &subject, name).await {
+            Err(failure) if is_out_of_reach(&failure) => Ok(None),
+            found => found.map(|found| found.map(|consumer| (subject, consumer))),
+        }
     };
     let found: Vec<_> = stream::iter(subjects).map(look_up).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
     Ok(found.into_iter().flatten().collect())
-}
-
-async fn list_room_consumers(client: &Client, subject: &Subject) -> Result<Vec<Consumer>> {
-    client.consumers(subject).await.during(format!("list the consumers of {subject}"))
 }
 
 /// Turns a `RoomNotFound` error into an empty list of consumers. A filter can match rooms that the caller may publish

@@ -67,10 +67,10 @@ impl PutConsumer {
         self.share.as_deref().or(self.unshare.then_some(&[]))
     }
 
-    fn change<'a>(&self, consumer: &'a Consumer, created: bool, moved_from: Option<u64>) -> Change<'a> {
+    fn change<'a>(&self, consumer: &'a Consumer, created: bool) -> Change<'a> {
         let has_settings =
             self.settings() != ConsumerSettings::default() || self.sharing().is_some() || self.rate.is_some();
-        Change::Put { consumer, created, moved_from, has_settings }
+        Change::Put { consumer, created, has_settings }
     }
 }
 
@@ -93,12 +93,31 @@ pub async fn put(
         return Err(position_with_filter_error(rooms));
     }
     let known = find_in_rooms(client, list_matching_stored_rooms(client, rooms).await?, name).await?;
+    let key = input.key.as_deref().unwrap_or_default();
+    // A filter of the caller's own would compete with the service's for later rooms.
+    let is_of_others = !known.is_empty()
+        && known
+            .iter()
+            .all(|(_, it)| it.user != client.identity().handle.as_str() && (key.is_empty() || it.key_header == key));
     let known: BTreeSet<Subject> = known.into_iter().map(|(subject, _)| subject).collect();
-    let update = ConsumerUpdate::default().settings(input.settings()).key(input.key.as_deref().unwrap_or_default());
-    let update = update.earliest(input.from == Some(StartAt::Earliest));
+    if let Some(from @ StartAt::Message(_)) = input.from.filter(|_| !is_of_others) {
+        for subject in &list_matching_stored_rooms(client, rooms).await? {
+            let start = Some(from.resolve(client, subject).await?);
+            let put = client.change_ordered_consumer(subject, name, key, input.settings(), start, false).await;
+            put.during(format!("put consumer {name} of {subject}"))?;
+        }
+    }
+    let update = ConsumerUpdate::default().settings(input.settings()).key(key);
+    let update = update.earliest(input.from.is_none_or(|from| from == StartAt::Earliest));
     let update = if let Some(users) = input.sharing() { update.share_with(users) } else { update };
     let update = if let Some(rate) = input.rate { update.rate(rate) } else { update };
-    let is_put = try_for_whole_filter(client, rooms, client.put_filter_consumer(rooms, name, update)).await;
+    let change = async {
+        match is_of_others {
+            true => client.update_filter_consumer(rooms, name, update).await,
+            false => client.put_filter_consumer(rooms, name, update).await,
+        }
+    };
+    let is_put = try_for_whole_filter(client, rooms, change).await;
     let is_put = is_put.during(format!("put consumer {name} of {rooms}"))?;
 
     let subjects = if is_put {
@@ -106,9 +125,9 @@ pub async fn put(
     } else {
         require_stored_rooms(client, rooms).await?
     };
-    if is_put && !matches!(input.from, Some(StartAt::Message(_))) {
+    if is_put {
         for (subject, consumer) in find_in_rooms(client, subjects.clone(), name).await? {
-            let change = input.change(&consumer, !known.contains(&subject), None);
+            let change = input.change(&consumer, !known.contains(&subject));
             report_changed_consumer(cx, input, ChangedConsumer { selection, subject: &subject, change }, each)?;
         }
     } else {
@@ -122,7 +141,7 @@ pub async fn put(
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         cx.hint(format!("the rate of {rate} holds for each room separately"));
     }
-    if is_put {
+    if is_put && !is_of_others {
         cx.hint(format!("rooms that match {rooms} later get the consumer too, from their first message"));
     }
     cx.hint(format!("next: unibusctl consume '{rooms}' {name}{}", owner_flag(client)));
@@ -138,14 +157,12 @@ async fn put_in_room(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     let settings = input.settings();
-    // `earliest` and `latest` only apply to a new consumer: scripts that create one at each start do not repeat work.
-    let moves = matches!(input.from, Some(StartAt::Message(_)));
     let key = input.key.as_deref().unwrap_or_default();
     let start = match input.from {
         Some(from) => Some(from.resolve(client, subject).await?),
         None => None,
     };
-    let put = client.change_ordered_consumer(subject, name, key, settings, start, moves).await;
+    let put = client.change_ordered_consumer(subject, name, key, settings, start, false).await;
     let (mut consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
     if let Some(rate) = input.rate.filter(|rate| *rate != consumer.rate.unwrap_or_default()) {
         let limited = client.set_consumer_rate(subject, name, rate).await;
@@ -156,10 +173,9 @@ async fn put_in_room(
         consumer = shared.during(format!("share consumer {name} of {subject}")).map_err(Failure::partly)?;
     }
     let starts_late = answer.created && input.from.is_some_and(|from| from != StartAt::Earliest);
-    let may_skip = starts_late || answer.moved_from.is_some_and(|from| from < consumer.next_sequence);
-    let change = input.change(&consumer, answer.created, answer.moved_from);
+    let change = input.change(&consumer, answer.created);
     report_changed_consumer(cx, input, ChangedConsumer { selection, subject, change }, each)?;
-    if may_skip {
+    if starts_late {
         explain_skipped_jobs(cx, subject).await;
     }
     if rooms.as_subject().is_some() {
@@ -174,12 +190,17 @@ fn report_changed_consumer(
     changed: ChangedConsumer<'_>,
     each: OnRoomChanged<'_>,
 ) -> Result<()> {
-    let ChangedConsumer { subject, change, selection: ConsumerSelection { name, .. } } = changed;
+    let ChangedConsumer { subject, change, selection: ConsumerSelection { client, name, .. } } = changed;
     each(changed)?;
-    if input.from.is_some() && matches!(change, Change::Put { created: false, moved_from: None, .. }) {
+    let Change::Put { consumer, created: false, .. } = change else { return Ok(()) };
+    if consumer.user != client.identity().handle.as_str() {
+        cx.hint(format!("{} has created consumer {name} of room {subject}", consumer.user));
+    }
+    if input.from.is_some() {
         cx.hint(format!(
-            "consumer {name} of room {subject} already existed and keeps its position; to change the position, give a \
-             sequence number with --from SEQ"
+            "consumer {name} of room {subject} already existed and keeps its position; to move it, run: unibusctl consumer \
+             reset {subject} {name} --to SEQ{}",
+            owner_flag(client)
         ));
     }
     Ok(())

@@ -47,7 +47,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         Change::UserQuota { rooms } => client.set_quota(QuotaChange::rooms_per_user(*rooms)).await,
         Change::PutFilter { filter, name, consumer, is_new } => {
             let update = ConsumerUpdate::default().settings(consumer.settings());
-            let update = update.key(&consumer.key).earliest(consumer.from_earliest);
+            let update = update.key(&consumer.key).earliest(consumer.starts_at_earliest());
             let update = match consumer.rate {
                 Some(rate) => {
                     client.check_consumer_rate(&parse_validated(name)?, rate).during(&step)?;
@@ -97,7 +97,7 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         }
         Change::PutConsumer { subject, name, consumer, .. } => {
             let subject: Subject = parse_validated(subject)?;
-            let start = consumer.from_earliest.then_some(Start::Earliest);
+            let start = consumer.from_earliest.map(|earliest| if earliest { Start::Earliest } else { Start::Latest });
             let name = parse_validated(name)?;
             if let Some(rate) = consumer.rate.filter(|rate| rate.count > 0) {
                 client.check_consumer_rate(&name, rate).during(&step)?;

@@ -84,13 +84,13 @@ fn validate_filter_consumer(placed: ScopedConsumer<'_>) -> CheckResult {
 }
 
 /// Fails if a consumer of `room` sets `from_earliest`, but a consumer of the same name for a matching subject filter
-/// does not. The filter's consumer decides where reading starts, so the setting would be ignored.
+/// starts elsewhere. The filter's consumer decides where reading starts, so the setting would be ignored.
 fn check_start_against_filters(org: &Org, subject: &str, room: &Room) -> CheckResult {
-    let is_later = |given: &ScopedConsumer<'_>| {
-        let wants_earliest = get(&room.consumers, given.name).is_some_and(|own| own.from_earliest);
-        wants_earliest && !given.consumer.from_earliest && filters::covers(given.filter, subject)
+    let differs = |given: &ScopedConsumer<'_>| {
+        let wanted = get(&room.consumers, given.name).and_then(|own| own.from_earliest);
+        wanted == Some(!given.consumer.starts_at_earliest()) && filters::covers(given.filter, subject)
     };
-    filters::all_filter_consumers(org).find(is_later).map_or(Ok(()), |ScopedConsumer { filter, name, .. }| {
+    filters::all_filter_consumers(org).find(differs).map_or(Ok(()), |ScopedConsumer { filter, name, .. }| {
         Err(format!(
             "consumer {name}: found `from_earliest` only here, but the filter {filter} creates this consumer and decides \
              where it begins; move the setting to [consumers.{filter:?}.{name:?}]"

@@ -142,9 +142,9 @@ pub struct Room {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Consumer {
-    /// True if a new consumer begins with the oldest message, false for the next one.
-    #[serde(skip_serializing_if = "is_false")]
-    pub from_earliest: bool,
+    /// False if a new consumer begins with the next message instead of the oldest one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from_earliest: Option<bool>,
     /// The name of the header that is the ordering key. Messages with the same value in it are processed in order.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub key: String,
@@ -393,6 +393,11 @@ impl Consumer {
         }
     }
 
+    /// Returns whether a new consumer begins with the oldest message.
+    pub fn starts_at_earliest(&self) -> bool {
+        self.from_earliest.unwrap_or(true)
+    }
+
     /// Returns the settings that the file gives for this consumer and that differ from `known`, its state in the
     /// cluster. All other fields of the result are unset. `None` if nothing differs.
     pub fn changes_to(&self, known: &Self) -> Option<Self> {
@@ -416,7 +421,7 @@ impl Consumer {
         self.rate = changes.rate.or(self.rate);
     }
 
-    fn of(settings: Option<ConsumerSettings>, rate: Option<v1::Rate>, key: &str, from_earliest: bool) -> Self {
+    fn of(settings: Option<ConsumerSettings>, rate: Option<v1::Rate>, key: &str, from_earliest: Option<bool>) -> Self {
         let ConsumerSettings { ack_wait_ms, deliveries_max, unacked_max, retry_ms } = settings.unwrap_or_default();
         Self {
             from_earliest,
@@ -432,13 +437,13 @@ impl Consumer {
 
 impl From<&v1::Consumer> for Consumer {
     fn from(consumer: &v1::Consumer) -> Self {
-        Self::of(consumer.settings, consumer.rate, &consumer.key_header, false)
+        Self::of(consumer.settings, consumer.rate, &consumer.key_header, None)
     }
 }
 
 impl From<&v1::FilterConsumer> for Consumer {
     fn from(consumer: &v1::FilterConsumer) -> Self {
-        Self::of(consumer.settings, consumer.rate, &consumer.key_header, consumer.from_earliest)
+        Self::of(consumer.settings, consumer.rate, &consumer.key_header, Some(consumer.from_earliest))
     }
 }
 

@@ -23,7 +23,7 @@ pub fn list_unmet_fields(written: &Table, present: &Org, root: Option<Root>) -> 
             let place = format!("consumer {name} over {filter}");
             let known = filters::find_filter_consumer(present, filter, name);
             found.extend(ignored_consumer_fields(&place, table, known));
-            if known.is_some_and(|known| sets_opposite_value(table, "from_earliest", known.from_earliest)) {
+            if known.is_some_and(|known| sets_opposite_value(table, "from_earliest", known.starts_at_earliest())) {
                 found.push(describe_immutable_field(&place, "from_earliest"));
             }
         }

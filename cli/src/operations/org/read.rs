@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_client::Client;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, UserRole, UserStatus};
@@ -138,10 +138,23 @@ async fn read_room(
         }
         found => found?,
     };
-    let listed = match found.policy().persist {
+    let mut listed = match found.policy().persist {
         true => client.consumers(&subject).await.during(format!("consumers of {subject}"))?,
         false => Vec::new(),
     };
+    // The file changes the consumer of another user only if it names it, and never removes one.
+    let named = wanted.and_then(|it| get(&it.rooms, &room.subject)).filter(|_| found.policy().persist);
+    for name in
+        named.iter().flat_map(|it| entries(&it.consumers)).filter_map(|(name, _)| name.parse::<ConsumerName>().ok())
+    {
+        if listed.iter().all(|own| own.name != name.as_str()) {
+            match client.find_consumer(&subject, &name).await {
+                // Putting it is refused in the same way, which leaves the other changes alone.
+                Err(error) if !error.is_transient() => {}
+                other => listed.extend(other.during(format!("consumer {name} of {subject}"))?),
+            }
+        }
+    }
     let consumers = listed.iter().map(|of| (of.name.clone(), of.into())).collect();
     Ok((Room { consumers: Some(consumers), ..found }, listed))
 }

@@ -112,9 +112,7 @@ pub enum CheckCommand {
         subject: Subject,
         /// Name of the consumer
         name: ConsumerName,
-        /// Check the consumer that belongs to this user. Different users can have consumers with the same name. Without
-        /// this option, your own consumer is checked; if you have none with that name and exactly one other user does,
-        /// that user's consumer is checked
+        /// Choose the consumer that this user has created, if several consumers of the room have the name
         #[arg(long, value_name = "HANDLE")]
         user: Option<Handle>,
         /// Report a warning or a critical result if more than this many messages are waiting to be delivered to a

@@ -15,10 +15,7 @@ use crate::operations::place::{self, Place};
 /// Arguments of `consumer`: the subcommand, and the owner of the consumer that it applies to.
 #[derive(Debug, clap::Args)]
 pub struct ConsumerArgs {
-    /// Use the consumer of this user instead of your own
-    ///
-    /// Admins of a room may do everything with its consumers except create them. If a consumer is shared with you, you
-    /// may list it and handle its dead letters.
+    /// Choose the consumer that this user has created, if several consumers of a room have the name, as those of agents do
     #[arg(long, global = true, value_name = "USER")]
     pub owner: Option<Handle>,
 
@@ -31,26 +28,28 @@ pub struct ConsumerArgs {
 pub enum ConsumerCommand {
     /// Creates a consumer of a room, or changes the given settings of an existing one
     ///
-    /// A consumer is a durable work queue on a room's messages, and belongs to the user who creates it. If you give a
+    /// A consumer is a durable work queue on a room's messages, and its name is unique in the room. If you give a
     /// wildcard filter instead of one room, the consumer is created in each matching room. Matching rooms that are
     /// created later also get the consumer, starting at their first message, even while no worker is running.
     ///
-    /// If the consumer already exists, the settings that you omit keep their values. `--from SEQ` makes an existing
-    /// consumer continue at that sequence number. Earlier messages that were delivered but not acknowledged still have
-    /// to be acknowledged.
+    /// If the consumer already exists, it keeps its position and the settings that you omit, so a start script may repeat
+    /// this command. Its creator, the users with whom it is shared and the admins of the room may work on it and change
+    /// its settings.
     #[command(
         before_help = "Examples:
-  unibusctl consumer put jobs.in workers --from earliest
+  unibusctl consumer put jobs.in workers
   unibusctl consumer put jobs.in workers --ack-wait 5m --deliveries-max 3
-  unibusctl consumer put jobs.in workers --from 4711      # continues at this sequence
+  unibusctl consumer put jobs.in workers --from latest    # skips the stored messages
   unibusctl consumer put jobs.in by-host --key host       # in order for each host
   unibusctl consumer put jobs.in workers --rate 10/s      # for all workers together
   unibusctl consumer put 'jobs.>' workers                 # in each of these rooms, also later ones
-  unibusctl consumer put jobs.in workers --share bob,eve  # their workers take jobs too",
+  unibusctl consumer put jobs.in workers --share mailer   # prepares it for this service",
         after_help = "Next: unibusctl consume SUBJECT NAME"
     )]
     Put(ConsumerPutArgs),
-    /// Lists your consumers and their backlogs
+    /// Lists consumers and their backlogs
+    ///
+    /// Admins see all consumers of a room. Other users see those that they have created, or that are shared with them.
     ///
     /// In the output, the column `backlog` counts messages that have not been delivered yet and have not expired; a file
     /// counts as one. `unacked` counts messages that a worker is processing or that are waiting for a retry. `dead`
@@ -65,8 +64,8 @@ pub enum ConsumerCommand {
         /// The name of a room, such as `jobs.in`, or a wildcard filter that selects several rooms, such as `jobs.>`
         #[arg(value_name = "SUBJECT|FILTER")]
         rooms: SubjectFilter,
-        /// Also list the consumers of other users, in rooms that you administer or where they are shared with you
-        #[arg(long, conflicts_with = "owner")]
+        /// Print the owner before the name
+        #[arg(long, hide = true, conflicts_with = "owner")]
         all: bool,
     },
     /// Delivers dead letters again or, with --waiting, retries failed messages without waiting for their delay
@@ -173,7 +172,7 @@ pub enum ConsumerCommand {
     /// consumer again. After that hour, the room deletes the jobs that all its remaining consumers have finished. In
     /// any other room, removing a consumer deletes no messages.
     ///
-    /// If you have no such consumer, the command says so and still exits with code 0, so it is safe to repeat.
+    /// If there is no such consumer, the command says so and still exits with code 0, so it is safe to repeat.
     #[command(
         before_help = "Examples:\n  unibusctl consumer remove jobs.in workers\n  unibusctl consumer remove 'jobs.>' workers",
         after_help = "Next: unibusctl consumer list SUBJECT"
@@ -291,12 +290,10 @@ pub struct ConsumerPutArgs {
     /// The consumer's name: 1 to 64 characters from a-z 0-9 . _ -
     pub name: ConsumerName,
 
-    /// Starting point of a new consumer: `earliest`, `latest`, a sequence number or a position [default: latest]
+    /// Starting point of a new consumer: `earliest`, `latest`, a sequence number or a position [default: earliest]
     ///
-    /// If the consumer already exists, a sequence number makes it continue at that message, whereas `earliest` and
-    /// `latest` leave its position unchanged. In a work queue (`--retain work`), a new consumer starts at the oldest
-    /// job by default, because the room would delete any jobs that the consumer skipped. If you give a wildcard filter,
-    /// the new consumer of a work queue always starts at the oldest job.
+    /// An existing consumer keeps its position; `consumer reset` moves it. If you give a wildcard filter, the new consumer
+    /// of a work queue (`--retain work`) starts at the oldest job even with `latest`.
     #[arg(long, value_name = "earliest|latest|SEQ", value_parser = parse::start_at)]
     pub from: Option<StartAt>,
 
@@ -308,9 +305,10 @@ pub struct ConsumerPutArgs {
     #[arg(long, value_name = "DELIVERIES", value_parser = clap::value_parser!(u32).range(1..=i64::from(DELIVERIES_MAX)))]
     pub deliveries_max: Option<u32>,
 
-    /// Maximum number of unacknowledged messages that workers may hold at once [default: 256]
+    /// Maximum number of unacknowledged messages that workers may hold at once [default: 512]
     ///
-    /// Failed messages that are waiting for a retry do not count towards --unacked-max.
+    /// One worker gets at most half of them, so that the others go on if it hangs. Failed messages that are waiting
+    /// for a retry do not count towards --unacked-max.
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u32).range(1..=i64::from(UNACKED_MAX)))]
     pub unacked_max: Option<u32>,
 
@@ -337,8 +335,7 @@ pub struct ConsumerPutArgs {
     /// Share the consumer with these users, separated by commas, so that they can run workers for it too. The list
     /// replaces any earlier list
     ///
-    /// These users run `unibusctl consume SUBJECT NAME --owner YOU`, and get messages only from rooms that they may
-    /// read.
+    /// These users get messages only from rooms that they may read. They may also change the consumer's settings.
     #[arg(long, value_name = "USERS", value_delimiter = ',')]
     pub share: Option<Vec<Handle>>,
 
@@ -393,8 +390,7 @@ pub struct ConsumeArgs {
     /// The consumer's name, as given to `consumer put`
     pub name: ConsumerName,
 
-    /// Process the messages of this user's consumer instead of your own. The user must have shared the consumer with
-    /// you
+    /// Choose the consumer that this user has created, if several consumers of a room have the name
     #[arg(long, value_name = "USER")]
     pub owner: Option<Handle>,
 
@@ -406,7 +402,8 @@ pub struct ConsumeArgs {
     ///
     /// With more than 1, each command's standard output is printed in one piece when the command ends, and its standard
     /// error is printed line by line. Messages with the same ordering key (`consumer put --key`) still run one after
-    /// another. The consumer's --unacked-max limits the total number of running commands across all workers.
+    /// another. The consumer's --unacked-max limits the total number of running commands across all workers, and one
+    /// worker gets at most half of that.
     #[arg(long, value_name = "COMMANDS", default_value_t = 1, requires = "command")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub parallel: u16,

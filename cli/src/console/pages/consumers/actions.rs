@@ -25,7 +25,7 @@ const ACK_WAIT: Field = Field::option("ack-wait", "Time to acknowledge")
 const DELIVERIES_MAX: Field = Field::option("deliveries-max", "Maximum deliveries")
     .example("20")
     .help("After this many deliveries, a message becomes a dead letter.");
-const UNACKED_MAX: Field = Field::option("unacked-max", "Maximum messages in progress").example("256");
+const UNACKED_MAX: Field = Field::option("unacked-max", "Maximum messages in progress").example("512");
 const RETRY_DELAY: Field =
     Field::option("retry", "Delay before a retry").example("1s").help("The delay doubles after each failure.");
 const DELIVERY_RATE: Field = Field::option("rate", "Maximum rate")
@@ -47,7 +47,7 @@ pub const CREATE: Action = Action {
         NAME.example("workers"),
         Field::option("from", "Start at")
             .example("earliest")
-            .help("Enter earliest, latest or a sequence number. The default is latest, but earliest in a work queue."),
+            .help("Enter earliest, latest or a sequence number. The default is earliest."),
         ACK_WAIT.advanced(),
         DELIVERIES_MAX.advanced(),
         UNACKED_MAX.advanced(),

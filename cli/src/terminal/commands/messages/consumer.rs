@@ -86,10 +86,9 @@ impl From<&ConsumerPutArgs> for PutConsumer {
 fn print_consumer_change(changed: &ChangedConsumer<'_>, out: Output) -> Result<()> {
     let subject = changed.subject.as_str();
     let (thing, value) = match changed.change {
-        Change::Put { consumer, created, moved_from, .. } => {
+        Change::Put { consumer, created, .. } => {
             let mut value = consumer_json(consumer);
             value["created"] = created.into();
-            value["moved_from"] = moved_from.into();
             ("consumer", value)
         }
         Change::Reset { consumer, from, undo_to } => {
@@ -145,11 +144,11 @@ fn consumer_state_name(consumer: &Consumer) -> &'static str {
     }
 }
 
-async fn list_consumers(client: &Client, rooms: &SubjectFilter, of_all: bool, out: Output) -> Result<()> {
+async fn list_consumers(client: &Client, rooms: &SubjectFilter, owner_first: bool, out: Output) -> Result<()> {
     let mut found = Vec::new();
     let is_one = rooms.as_subject().is_some();
     for subject in &subjects(client, rooms).await? {
-        let listed = with_workers(client, subject, of_all).await;
+        let listed = with_workers(client, subject, client.consumers_of().is_none()).await;
         found.extend(if is_one { listed } else { none_if_unreadable(listed) }?);
     }
     let filters = if is_one { Vec::new() } else { related_filter_consumers(client, rooms).await? };
@@ -168,6 +167,7 @@ async fn list_consumers(client: &Client, rooms: &SubjectFilter, of_all: bool, ou
         let filters: Vec<_> = filters.iter().map(filter).collect();
         return out.object("consumer_list", json!({ "consumers": consumers, "filters": filters }));
     }
+    let owner_last = !owner_first && found.iter().any(|consumer| consumer.user != client.identity().handle.as_str());
     let row = |consumer: &Consumer| {
         let wait = Duration::from_millis(consumer.settings.unwrap_or_default().ack_wait_ms);
         let subject = (!is_one).then(|| consumer.subject.clone());
@@ -187,12 +187,13 @@ async fn list_consumers(client: &Client, rooms: &SubjectFilter, of_all: bool, ou
             thousands(consumer.set_aside),
             consumer.workers.map_or_else(|| "-".into(), |workers| workers.to_string()),
         ];
-        subject.into_iter().chain(of_all.then(|| consumer.user.clone())).chain(figures).collect()
+        let owner = |is_shown: bool| is_shown.then(|| consumer.user.clone());
+        subject.into_iter().chain(owner(owner_first)).chain(figures).chain(owner(owner_last)).collect()
     };
     let room = (!is_one).then_some(("room", 0));
     let columns: Vec<_> = room
         .into_iter()
-        .chain(of_all.then_some(("owner", 0)))
+        .chain(owner_first.then_some(("owner", 0)))
         .chain([
             ("name", 0),
             ("next", 3),
@@ -209,6 +210,7 @@ async fn list_consumers(client: &Client, rooms: &SubjectFilter, of_all: bool, ou
             ("set aside", if found.iter().any(|consumer| consumer.set_aside > 0) { 2 } else { 7 }),
             ("workers", 1),
         ])
+        .chain(owner_last.then_some(("owner", 2)))
         .collect();
     out.table(&columns, &found.iter().map(row).collect::<Vec<_>>())?;
     for FilterConsumer { filter, name, paused, .. } in filters {
