@@ -89,6 +89,7 @@ impl Feature {
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
             Action::StartWorker(_) | Action::Pull { .. } | Action::Drain(_) => Self::Consumers,
+            Action::SharedQueue(..) => Self::Consumers,
             Action::PutValue(_) | Action::DeleteValue(_) | Action::ReadValues => Self::Values,
             Action::KeepExpiry(_) => Self::Values,
             Action::ToggleLock => Self::Locks,
@@ -492,6 +493,11 @@ impl Draw {
             let mishap =
                 self.pick(&[Mishap::Outage, Mishap::Outage, Mishap::DeadNode, Mishap::CutOff, Mishap::Settings]);
             let action = self.pick(&[Action::SlowJobs(mishap), Action::SlowJobs(mishap), Action::FrozenWorker]);
+            return self.steps.push(Step(user, place, action));
+        }
+        if self.one_in(20) {
+            let others: Vec<_> = [User::Ada, User::Bob, User::Cy].into_iter().filter(|other| *other != user).collect();
+            let action = Action::SharedQueue(self.pick(&others), self.scope());
             return self.steps.push(Step(user, place, action));
         }
         let puts: Vec<_> =

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use unibus_client::{Message, Received};
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::FILE_PART_BYTES;
 
 use crate::route::{Content, Health, Keeping, Place, Protection, Role, Scope, Terms, User};
@@ -84,10 +84,29 @@ pub enum Fate {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Consumer {
+    pub name: Name,
     pub terms: Terms,
     /// The first sequence that it must deliver.
     pub from: u64,
     pub is_paused: bool,
+}
+
+/// The name of a consumer. Each user has names of their own, because a name is unique in its room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Name {
+    /// A room's consumer that this user has created after this many hand-overs, which take a name away with its consumer.
+    Room(User, u64),
+    Filter(User),
+}
+
+impl Name {
+    pub fn get(self) -> ConsumerName {
+        let name = match self {
+            Self::Room(user, hand_overs) => format!("one-{}-{hand_overs}", user.name()),
+            Self::Filter(user) => format!("all-{}", user.name()),
+        };
+        name.parse().expect("a name")
+    }
 }
 
 impl Model {

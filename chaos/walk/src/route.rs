@@ -152,6 +152,8 @@ pub enum Action {
     SlowJobs(Mishap),
     /// Has a worker of the user report the result of a job that has become a dead letter.
     FrozenWorker,
+    /// Has the user and this colleague work on one consumer, which the user creates.
+    SharedQueue(User, Scope),
 
     PutValue(u8),
     /// Gives a key an expiry, and then changes only its value.
@@ -304,10 +306,6 @@ pub enum Scope {
 impl Scope {
     pub fn rooms(self, place: Place) -> &'static str {
         if self == Self::Room { place.name() } else { ALL_ROOMS }
-    }
-
-    pub fn consumer(self) -> &'static str {
-        ["one", "all"][self as usize]
     }
 }
 

@@ -50,6 +50,8 @@ pub struct World {
     pub backup: Option<Backup>,
     pub restores: u64,
     pub rekeyings: u64,
+    /// The number of consumers that were handed over.
+    pub hand_overs: u64,
     pub has_new_node: bool,
     pub random: Random,
     pub setting: Setting,
@@ -140,6 +142,7 @@ impl World {
             backup: None,
             restores: 0,
             rekeyings: 0,
+            hand_overs: 0,
             has_new_node: false,
             random: Random::stream(setting.seed, "world", 0),
             setting,

@@ -6,13 +6,12 @@ use std::time::Duration;
 use futures::future::ready;
 use parking_lot::Mutex;
 use unibus_client::{ConsumerUpdate, Job, JobError, JobOutcome, Start};
-use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{ConsumerSettings, Rate, SavedConsumer};
 
 use crate::coverage::api;
-use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, number_of};
+use crate::model::{Consumer, FAILS_HEADER, KEY_HEADER, Name, number_of};
 use crate::route::{ALL_ROOMS, Place, Scope, Steering, Terms, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -25,10 +24,6 @@ const ACK_WAIT_MS: u64 = 2_000;
 const LONG_ACK_WAIT_MS: u64 = 9_000;
 /// Duration of a job that ends between a first renewal plus [`ACK_WAIT_MS`] and the second renewal.
 const LONG_JOB: Duration = Duration::from_millis(5_500);
-
-pub fn name_of(scope: Scope) -> ConsumerName {
-    scope.consumer().parse().expect("a name")
-}
 
 pub fn all_rooms() -> SubjectFilter {
     ALL_ROOMS.parse().expect("a filter")
@@ -59,6 +54,15 @@ impl World {
         self.model.rooms[&place].consumers.get(&(user, scope)).copied().filter(|_| self.model.may_read(user, place))
     }
 
+    /// The name of a user's consumer, or that of a new one.
+    pub fn name_of(&self, user: User, place: Place, scope: Scope) -> Name {
+        match (scope, self.model.rooms[&place].consumers.get(&(user, scope))) {
+            (Scope::Filter, _) => Name::Filter(user),
+            (Scope::Room, Some(known)) => known.name,
+            (Scope::Room, None) => Name::Room(user, self.hand_overs),
+        }
+    }
+
     /// Creates a consumer, or puts an existing one again as a start script would, which must not move it.
     pub async fn put_consumer(&mut self, user: User, place: Place, scope: Scope, terms: Terms) -> Checked<bool> {
         let bus = self.bus(user);
@@ -70,7 +74,7 @@ impl World {
         let settings = settings_of(terms);
         let start = Some(if terms.from_latest { Start::Latest } else { Start::Earliest });
         let key = if terms.keyed { KEY_HEADER } else { "" };
-        let name = name_of(scope);
+        let name = self.name_of(user, place, scope).get();
         let put = async || match scope {
             Scope::Room if terms.keyed => bus
                 .client()
@@ -102,7 +106,8 @@ impl World {
         }
         for place in places {
             let from = self.start_after_move(user, place, terms.from_latest).await?;
-            self.model.room(place).consumers.insert((user, scope), Consumer { terms, from, is_paused: false });
+            let name = self.name_of(user, place, scope);
+            self.model.room(place).consumers.insert((user, scope), Consumer { name, terms, from, is_paused: false });
         }
         Ok(true)
     }
@@ -113,10 +118,11 @@ impl World {
             return Ok(false);
         }
         let admin = self.bus(User::Ada);
+        let name = self.name_of(user, place, Scope::Room);
         let room = self.model.room(place);
         let saved = SavedConsumer {
             user: user.name().into(),
-            name: Scope::Room.consumer().into(),
+            name: name.get().to_string(),
             settings: Some(settings_of(terms)),
             key_header: if terms.keyed { KEY_HEADER.into() } else { String::new() },
             rate: terms.has_rate.then_some(RATE),
@@ -133,7 +139,7 @@ impl World {
         // A work queue may have deleted finished jobs just before it got this consumer.
         self.audit(place).await?;
         let room = self.model.room(place);
-        room.consumers.entry((user, Scope::Room)).or_insert(Consumer { terms, from: 0, is_paused: false });
+        room.consumers.entry((user, Scope::Room)).or_insert(Consumer { name, terms, from: 0, is_paused: false });
         Ok(is_held)
     }
 
@@ -158,7 +164,7 @@ impl World {
             return Ok(false);
         }
         let bus = self.bus(user);
-        let name = name_of(scope);
+        let name = self.name_of(user, place, scope).get();
         let mut places = vec![place];
         if scope == Scope::Room {
             self.site.insist(async || bus.client().remove_consumer(place.subject(), &name).await).await?;
@@ -181,12 +187,15 @@ impl World {
     }
 
     pub fn start_worker(&mut self, user: User, place: Place, scope: Scope) -> bool {
-        if self.consumer(user, place, scope).is_none() {
+        let Some(Consumer { name, .. }) = self.consumer(user, place, scope) else { return false };
+        // A restore may give an inherited consumer back, and an admin's worker would then take another user's jobs.
+        if matches!(name, Name::Room(creator, _) if creator != user) {
             return false;
         }
+        let name = name.get();
         let bus = self.bus(user);
         let journal = self.journal.clone();
-        let worker = api!(bus.worker(scope.rooms(place), scope.consumer())).require_consumer().content_max(0);
+        let worker = api!(bus.worker(scope.rooms(place), name.as_str())).require_consumer().content_max(0);
         let worker = worker.parallel(self.random.between(1, 3) as usize).prefetch(self.random.below(3) as usize);
         let work = async move { worker.run(|job| ready(handle(&journal, user, scope, &job))).await.map(drop) };
         self.program(user).spawn(Task::new(place, scope, true), work);
@@ -199,8 +208,12 @@ impl World {
             self.lower_ack_wait_during_job(user, place).await?;
         }
 
-        let jobs =
-            self.bus(user).worker(place.name(), Scope::Room.consumer()).require_consumer().content_max(0).jobs()?;
+        let jobs = self
+            .bus(user)
+            .worker(place.name(), consumer.name.get().as_str())
+            .require_consumer()
+            .content_max(0)
+            .jobs()?;
         let pull = async || {
             let fetched = jobs.fetch(3, Duration::ZERO).await?;
             let count = fetched.len();
@@ -221,7 +234,8 @@ impl World {
     /// Holds a job while the consumer's ack wait is lowered, and checks that no other worker gets it. Then returns it.
     async fn lower_ack_wait_during_job(&self, user: User, place: Place) -> Checked {
         let bus = self.bus(user);
-        let name = Scope::Room.consumer();
+        let name = self.name_of(user, place, Scope::Room).get();
+        let name = name.as_str();
         let set_ack_wait = async |ack_wait_ms| {
             let settings = ConsumerSettings { ack_wait_ms, ..ConsumerSettings::default() };
             self.site.insist(async || bus.change_consumer(place.subject(), name, settings, None, false).await).await
@@ -248,7 +262,7 @@ impl World {
         let scope = Scope::Room;
         let Some(mut consumer) = self.consumer(user, place, scope) else { return Ok(false) };
         let bus = self.bus(user);
-        let name = name_of(scope);
+        let name = self.name_of(user, place, scope).get();
         match steering {
             Steering::Rewind => {
                 self.forget_finished(user, place, scope);
@@ -269,7 +283,7 @@ impl World {
                 consumer.is_paused = true;
             }
             Steering::RetryDead | Steering::DiscardDead => {
-                let letters = api!(bus.dead_letters(place.name(), scope.consumer()))?;
+                let letters = api!(bus.dead_letters(place.name(), name.as_str()))?;
                 let dead = self.site.insist(async || letters.list().await).await?;
                 let dead: Vec<_> = dead.iter().map(|letter| letter.sequence).collect();
                 if steering == Steering::RetryDead {

@@ -9,7 +9,7 @@ use unibus_client::Job;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 
-use super::consumers::{RATE, handle, name_of};
+use super::consumers::{RATE, handle};
 use crate::model::{Consumer, Sent};
 use crate::route::{Place, Protection, Scope, User};
 use crate::site::{now, sleep};
@@ -39,7 +39,7 @@ impl World {
         self.site.heal().await?;
         if expected.is_paused {
             self.site
-                .insist(async || bus.client().pause_consumer(place.subject(), &name_of(scope), false).await)
+                .insist(async || bus.client().pause_consumer(place.subject(), &expected.name.get(), false).await)
                 .await?;
             self.model.room(place).consumers.insert((user, scope), Consumer { is_paused: false, ..expected });
         }
@@ -72,8 +72,9 @@ impl World {
             deliveries.set(deliveries.get() + u64::from(*job.message.subject == *place.name()));
             ready(handle(&self.journal, user, scope, &job))
         };
+        let name = expected.name.get();
         // A retry may be an hour away, and retention may have deleted the parts of a file.
-        let worker = || bus.worker(scope.rooms(place), scope.consumer()).require_consumer().content_max(0);
+        let worker = || bus.worker(scope.rooms(place), name.as_str()).require_consumer().content_max(0);
         let worker = || unibus_client::internal::until_none_is_ready(worker().parallel(4));
         self.site.insist(async || worker().run(handler).await).await?;
 
@@ -87,13 +88,14 @@ impl World {
     async fn look(&mut self, user: User, place: Place, scope: Scope) -> Checked<Drain> {
         let bus = self.bus(user);
         let asked = now();
+        let name = self.name_of(user, place, scope).get();
         let before = self.model.room(place).clone();
         let listed = self.site.insist(async || bus.client().consumers(place.subject()).await).await?;
-        let shown = listed.into_iter().find(|consumer| consumer.name == scope.consumer());
+        let shown = listed.into_iter().find(|consumer| consumer.name == name.as_str());
         ensure!(Kept, shown.is_some(), "the consumer is not listed");
         let shown = shown.unwrap_or_default();
         ensure!(Counts, shown.acked_to <= shown.next_sequence, "{shown:?} has acknowledged undelivered jobs");
-        let dead = self.site.insist(async || bus.dead_letters(place.name(), scope.consumer())?.list().await).await?;
+        let dead = self.site.insist(async || bus.dead_letters(place.name(), name.as_str())?.list().await).await?;
         let dead: BTreeSet<_> = dead.iter().map(|letter| letter.sequence).collect();
         self.audit(place).await?;
 
@@ -128,7 +130,8 @@ impl World {
                 continue;
             }
 
-            let explain = async || bus.client().explain_delivery(room.id, &name_of(scope), Sequence(sequence)).await;
+            let name = expected.name.get();
+            let explain = async || bus.client().explain_delivery(room.id, &name, Sequence(sequence)).await;
             let why = self.site.insist(explain).await?;
             let blocker = stored.get(&why.behind_sequence).filter(|blocker| !blocker.was_gone_at(drain.asked));
             if !blocker.is_some_and(|blocker| self.awaits_retry(drain, blocker) || self.awaits_key(drain, blocker)) {

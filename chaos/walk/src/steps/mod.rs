@@ -16,6 +16,7 @@ mod requests;
 mod rollback;
 mod rooms;
 mod rotation;
+mod sharing;
 mod space;
 mod state;
 mod succession;
@@ -89,6 +90,7 @@ impl World {
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
+            Action::SharedQueue(colleague, scope) => self.shared_queue(user, colleague, scope).boxed_local(),
             Action::FrozenWorker => self.frozen_worker(user).boxed_local(),
             Action::BrokenUpload { is_silent } => self.broken_upload(user, is_silent).boxed_local(),
             Action::PurgeWithinFile => self.purge_within_file(user).boxed_local(),

@@ -216,7 +216,9 @@ impl World {
                     Scope::Room => room.is_some_and(|room| room.consumers.contains_key(&(user, task.scope))),
                     Scope::Filter => self.model.filters.contains_key(&user),
                 };
-                task.may_end |= self.model.revoked.contains(&user) || task.is_worker && !has_consumer;
+                // After a hand-over, the restored consumer may have an earlier name than the worker's.
+                let is_renamed = task.scope == Scope::Room && self.hand_overs > 0;
+                task.may_end |= self.model.revoked.contains(&user) || task.is_worker && (!has_consumer || is_renamed);
             }
         }
 

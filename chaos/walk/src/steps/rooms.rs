@@ -8,7 +8,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::v1::{RoomPolicy, RoomRetention, RoomRole};
 
 use crate::coverage::api;
-use crate::model::{Consumer, Fate, Room};
+use crate::model::{Consumer, Fate, Name, Room};
 use crate::route::{Keeping, Place, Protection, RECOVERY, Role, Scope, User};
 use crate::verdict::{Checked, ensure};
 use crate::witness::Wish;
@@ -193,7 +193,7 @@ impl World {
         let room = self.model.room(place);
         room.members.insert(member, role);
         if let Some(terms) = filter {
-            let consumer = Consumer { terms, from: room.head + 1, is_paused: false };
+            let consumer = Consumer { name: Name::Filter(member), terms, from: room.head + 1, is_paused: false };
             room.consumers.entry((member, Scope::Filter)).or_insert(consumer);
         }
 

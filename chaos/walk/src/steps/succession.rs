@@ -25,10 +25,9 @@ impl World {
         }
         let role_before = room.members.get(&successor).copied();
         let has_consumer = |user, scope| room.consumers.contains_key(&(user, scope));
-        let is_name_taken = has_consumer(user, Scope::Room) && has_consumer(successor, Scope::Room);
-        let moves = has_consumer(user, Scope::Room) && !is_name_taken;
-        // The model has no consumer that belongs to a filter in one room only.
-        if has_consumer(user, Scope::Filter) {
+        let moves = has_consumer(user, Scope::Room);
+        // The model has no consumer that belongs to a filter in one room only, and no user with two in a room.
+        if has_consumer(user, Scope::Filter) || moves && has_consumer(successor, Scope::Room) {
             return Ok(false);
         }
         self.site.heal().await?;
@@ -44,9 +43,10 @@ impl World {
         let done = self.site.insist(hand_over).await?;
         let is_listed = listed.iter().any(|it| it.subject == place.name() && it.role() == room_role(role));
         ensure!(Counts, is_listed, "the dependencies are {listed:?}");
-        ensure!(Progress, done.left.len() == usize::from(is_name_taken), "{done:?}");
+        ensure!(Progress, done.left.is_empty(), "{done:?}");
 
         if moves {
+            self.hand_overs += 1;
             self.move_consumer(place, Scope::Room, user, successor);
         }
         let room = self.model.room(place);
