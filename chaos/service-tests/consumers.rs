@@ -175,8 +175,10 @@ fn the_consumers_of_others_are_for_admins_in_rooms_that_they_may_read() {
         let root = User::sign_in(cluster.service(3), root).await.unwrap();
         let (shared, own) = (alice.create("jobs.shared").await, bob.create("jobs.own").await);
         alice.change(&shared, &bob.identity, Some(RoomRole::Member)).await;
-        for (user, room) in [(&alice, &shared), (&bob, &shared), (&bob, &own)] {
-            put(user, room, ConsumerSettings::default()).await;
+        for (user, room, name) in [(&alice, &shared, "a"), (&bob, &shared, "b"), (&bob, &own, "b")] {
+            let room = Some(by_subject(&room.subject));
+            let request = PutConsumerRequest { room, name: name.into(), ..PutConsumerRequest::default() };
+            user.service.put_consumer(&user.caller, request).await.unwrap();
         }
         alice.publish(&shared, 1, &["a", "b"]).await.unwrap();
         // The creation of a room and a new member are entries as well, but no work.

@@ -307,7 +307,8 @@ impl World {
 
     async fn consumer_request(&self, method: &str, caller: &str, object: &str) -> Vec<u8> {
         let room = Some(by_subject(&self.room(object).subject));
-        let name = String::from(if object == "theirs" { "host/jobs" } else { "jobs" });
+        // A name is unique in its room, so each caller has their own.
+        let name = if object == "theirs" { "host/jobs".into() } else { format!("jobs-{caller}") };
         let put = PutConsumerRequest { room: room.clone(), name: name.clone(), ..PutConsumerRequest::default() };
         let kind = change_filter_request::Kind::Put.into();
         let filter = ChangeFilterRequest { filter: "none.>".into(), name: name.clone(), kind, ..Default::default() };

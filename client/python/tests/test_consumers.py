@@ -142,7 +142,7 @@ def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowle
     with pytest.raises(TypeError, match="unibus.Retention"):
         bus.ensure_room(room.subject, retention={"bytes": 1})
 
-    room.consumer("w", start="latest", unacked_max=2).ensure()
+    room.consumer("w", start="latest", unacked_max=4).ensure()
     for body in "abc":
         room.publish(body)
     with room.consumer("w").fetch(3, wait=30) as batch:

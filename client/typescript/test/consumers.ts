@@ -127,7 +127,7 @@ check("a program creates a work queue with retention and a limit of unacknowledg
   await assert.rejects(bus.ensureRoom(room.subject, { retention: { bytes: 0 } }), /retention\.bytes/);
   await assert.rejects(bus.ensureRoom(room.subject, { retention: { size: 1 } as never }), /found "size"/);
 
-  const consumer = room.consumer("w", { start: "latest", unackedMax: 2 });
+  const consumer = room.consumer("w", { start: "latest", unackedMax: 4 });
   await consumer.ensure();
   await Promise.all(["a", "b", "c"].map((body) => room.publish(body)));
   const batch = await consumer.fetch(3, { wait: TIMEOUT_MS });

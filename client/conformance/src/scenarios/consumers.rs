@@ -62,7 +62,14 @@ pub async fn shared_consumer(sdk: &Sdk<'_>) -> Checked {
     same("the owner's dead letters", texts(&list(&helper, shared("dead_letters"), "letters").await?), ["dead"])?;
     same("dropped dead letters", &helper.call(shared("drop_dead")).await?["count"], 1)?;
 
-    helper.refuses(on("backlog", &room, json!({})), &["CONSUMER_NOT_FOUND"]).await?;
+    // The name alone means the same queue, and a worker may state its settings.
+    owner.publish(&room, "later").await?;
+    same("the backlog under the name", &helper.call(on("backlog", &room, json!({}))).await?["undelivered"], 1)?;
+    let by_name = until_empty(&room, json!({ "deliveries_max": 5 }));
+    same("the jobs under the name", texts(&jobs_of(&helper, by_name.clone()).await?), ["later"])?;
+
+    sdk.ctl(&format!("consumer put {room} workers --unshare")).await?;
+    helper.refuses(by_name, &["FORBIDDEN"]).await?;
     sdk.drained(&room, 0).await
 }
 

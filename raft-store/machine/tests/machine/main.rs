@@ -22,6 +22,7 @@ mod key_ends;
 mod keyrings;
 mod keys;
 mod leases;
+mod names;
 mod oldest_client;
 mod plaintext;
 mod publish;
