@@ -157,9 +157,9 @@ class Bus(Resource):
 
         An existing consumer keeps its position, and the settings that are not given here. `rate`, such as "10/s"
         or "600/m", limits the deliveries in each room for all workers together, and "none" removes the limit.
-        `unacked_max` limits the unacknowledged jobs in each room, also for all workers together.
+        `unacked_max` limits the unacknowledged jobs in each room, also for all workers together; one gets half.
 
-        `owner` names the user who has shared the consumer. Such a consumer is neither created nor changed.
+        `owner` chooses among several consumers with one name. Such a consumer is neither created nor changed.
         """
         settings = _requests.consumer_settings(start, key, ack_wait, retry, deliveries_max, unacked_max, rate)
         return Consumer(self._connection, {"filter": filter, "consumer": name, "owner": owner}, settings)
