@@ -173,7 +173,8 @@ impl World {
             "ClusterService" | "BackupService" | "SpareService" => cluster_request(method),
             "KeyService" => key_request(method, by_subject(&self.room(object).subject)),
             "KeyringService" => self.keyring_request(method, caller, object).await,
-            "RestoreService" if method == "RestoreConsumer" => {
+            // Both requests have the room in the same field.
+            "RestoreService" if matches!(method, "RestoreConsumer" | "RestoreRoom") => {
                 let room = Some(by_subject(&self.room(object).subject));
                 RestoreConsumerRequest { room, ..Default::default() }.encode_to_vec()
             }
