@@ -304,11 +304,13 @@ pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>
     let (parts, body) = request.into_parts();
     let mut options = QueryOptions::of(&parts.uri)?;
     let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT_DEFAULT).min(WAIT_MAX);
-    options.finish("wait")?;
+    let fail_fast = options.flag("fail_fast")?;
+    options.finish("fail_fast, wait")?;
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
 
     let found = gate.rooms.get(&room).await?;
-    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), wait).await;
+    let asking = unibus_client::RequestOptions::from(wait).fail_fast(fail_fast);
+    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), asking).await;
     let reply = reply.map_err(|error| request_failure(error, &format!("ask {room}")))?;
     let mut value = describe(&reply.message, None);
     value["failed"] = false.into();
