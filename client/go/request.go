@@ -34,7 +34,9 @@ const (
 )
 
 // stepHeaders are the headers that have the id of a request as their value, and say what a message is.
-var stepHeaders = []string{askHeader, offerHeader, requestHeader, replyHeader, busyHeader, partHeader, undeliveredHeader}
+var stepHeaders = []string{
+	askHeader, offerHeader, requestHeader, replyHeader, busyHeader, partHeader, undeliveredHeader,
+}
 
 const (
 	// The pause between two asks for a free service doubles from the first to the second of these.
@@ -223,7 +225,7 @@ func (l *line) hear(kind, id string, m *Message) {
 	}
 }
 
-// showParts passes the waiting parts on. It runs in the requester's goroutine, so that a slow one holds up no other call.
+// showParts passes the waiting parts on. It runs in the requester's goroutine, where a slow one holds up no other call.
 func (l *line) showParts(c *call) {
 	l.mu.Lock()
 	parts := c.parts
@@ -360,8 +362,8 @@ func (r *Room) checkNoConsumers(ctx context.Context) error {
 	return fault.Advise(fault.New(fault.Invalid, problem, r.Subject()), remedy)
 }
 
-// FailFast makes a request fail with [ErrNoReplier] as soon as nobody serves the room. By default, it waits for a service
-// until its deadline, and so outlasts the restart of one. It waits for a busy service in any case.
+// FailFast makes a request fail with [ErrNoReplier] as soon as nobody serves the room. By default, it waits for a
+// service until its deadline, and so outlasts the restart of one. It waits for a busy service in any case.
 func FailFast() PublishOption { return func(o *publishOptions) { o.failsFast = true } }
 
 // Request asks one free service of the room, and waits for its answer until the context's deadline, or for 10 seconds

@@ -5,7 +5,7 @@ import itertools
 import signal
 import threading
 import time
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Callable, Generator
 
 import pytest
 from support import TIMEOUT, program, raises
@@ -134,7 +134,7 @@ def test_an_endless_generator_is_ended_at_the_limit_of_an_answer(bus: Bus) -> No
     asyncio.run(main())
 
 
-def run_jobs(bus: Bus, subject: str, handler: object, count: int) -> None:
+def run_jobs(bus: Bus, subject: str, handler: Callable[[unibus.Job], object], count: int) -> None:
     """Runs an asyncio worker with one handler for each job."""
     room = bus.ensure_room(subject)
     room.add_member("bob")
@@ -143,7 +143,7 @@ def run_jobs(bus: Bus, subject: str, handler: object, count: int) -> None:
 
     async def main() -> None:
         async with unibus.connect("bob") as other:
-            await other.consumer(subject, "workers").run(handler, parallel=count, until_empty=True)  # type: ignore[arg-type]
+            await other.consumer(subject, "workers").run(handler, parallel=count, until_empty=True)
 
     asyncio.run(main())
 

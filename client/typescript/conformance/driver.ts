@@ -231,7 +231,8 @@ async function ask(room: Room, request: Request, signal: AbortSignal, emit: Emit
   const options = { timeout: request.timeout_ms, headers: request.headers, failFast: request.fail_fast, signal };
   const body = Buffer.from(request.body, "base64");
   try {
-    const reply = await (request.in_parts ? showParts(room.callInParts(body, options), emit) : room.call(body, options));
+    const asking = request.in_parts ? showParts(room.callInParts(body, options), emit) : room.call(body, options);
+    const reply = await asking;
     const headers = request.details ? reply.headers : undefined;
     return { body: reply.body.toString("base64"), headers };
   } catch (error) {

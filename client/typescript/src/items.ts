@@ -25,7 +25,8 @@ export class Items<T extends object, Result = unknown> {
   /** By default, the call has no effect, and its result is the JSON of its last frame. */
   constructor(
     engine: Engine,
-    plan: Pick<Plan<Result>, "step" | "request" | "signal" | "body"> & Partial<Pick<Plan<Result>, "happened" | "result">>,
+    plan: Pick<Plan<Result>, "step" | "request" | "signal" | "body"> &
+      Partial<Pick<Plan<Result>, "happened" | "result">>,
   ) {
     const { step, signal, happened = "none", result = (last: Result) => last } = plan;
     this.#plan = { step, signal, happened };

@@ -18,7 +18,7 @@ export interface RequestOptions extends Abortable {
   headers?: HeadersInit | undefined;
   /** Milliseconds to wait for the whole reply. The default is 10 seconds. */
   timeout?: number | undefined;
-  /** Throws `NO_REPLIER` as soon as nobody serves the room. By default, the call waits for a service until its timeout. */
+  /** Throws `NO_REPLIER` as soon as nobody serves the room. By default, the call waits until its timeout. */
   failFast?: boolean | undefined;
 }
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 Part = Body | Response
 Answer = Part | None
+PlainAnswer = Answer | Generator[Part, None, Answer]
 
 
 def connect(
@@ -383,7 +384,7 @@ class Room:
 
     async def serve(
         self,
-        handler: Callable[[Message], Awaitable[Answer] | AsyncGenerator[Part, None] | Generator[Part, None, Answer] | Answer],
+        handler: Callable[[Message], Awaitable[Answer] | AsyncGenerator[Part, None] | PlainAnswer],
         *,
         parallel: int = 1,
         timeout: float = 3600,

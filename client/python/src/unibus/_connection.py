@@ -94,7 +94,7 @@ class Task(Protocol):
     async def run(self, call_handler: Callable[[Task], Awaitable[object]]) -> None: ...
 
     def send_parts(self, returned: object) -> object:
-        """Sends the parts that a service's generator yields, and returns its result. Returns any other value as it is."""
+        """Sends the parts that a service's generator yields, and returns its result. Any other value passes."""
 
     async def send_async_parts(self, returned: object) -> object:
         """Like `send_parts`, for an asynchronous generator."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import EllipsisType
@@ -59,7 +59,7 @@ class Consumer:
 
     async def run(
         self,
-        handler: Callable[[Job], Awaitable[object]],
+        handler: Callable[[Job], object],
         *,
         parallel: int = 1,
         timeout: float = 3600,

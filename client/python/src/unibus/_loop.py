@@ -341,6 +341,7 @@ class TaskPool(Pool):
         if self._needs_threads:
             thread = self._threads[task.id] = start_in_thread(lambda: task.send_parts(self._handler(task.message)))
             returned = await asyncio.wrap_future(thread)
+            del self._threads[task.id]
         else:
             returned = self._handler(task.message)
         if inspect.isawaitable(returned):

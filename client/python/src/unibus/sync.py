@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, final
 
@@ -243,7 +243,7 @@ class Room(_Wrapper[_bus.Room]):
 
     def serve(
         self,
-        handler: Callable[[Message], Generator[_bus.Part, None, _bus.Answer] | _bus.Answer],
+        handler: Callable[[Message], _bus.PlainAnswer],
         *,
         parallel: int = 1,
         timeout: float = 3600,
