@@ -85,6 +85,7 @@ impl Feature {
                     .chain(has_grants.then_some(Self::Grants))
                     .collect();
             }
+            Action::OrdinaryChanges { .. } => return vec![Self::Consumers, Self::Members, Self::Retention],
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
@@ -179,6 +180,14 @@ pub fn route(seed: u64) -> Route {
         let has_grants = !protection.encrypts() && !draw.one_in(3);
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, Action::Rejoin { protection, has_grants }));
+    }
+
+    draw.random = Random::stream(seed, "walk.changes", 0);
+    if draw.one_in(3) {
+        let protection = draw.pick(&[Protection::Encrypted, Protection::Encrypted, Protection::SharedHistory]);
+        let action = Action::OrdinaryChanges { protection, is_queue: draw.one_in(2) };
+        let at = draw.random.below(honest as u64) as usize;
+        draw.steps.insert(at, Step(User::Bob, Place::A, action));
     }
     Route { setting: Setting { seed, disks, small_limits, root, people, kept }, steps: draw.steps }
 }

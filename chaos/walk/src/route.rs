@@ -152,6 +152,11 @@ pub enum Action {
     SlowJobs(Mishap),
     /// Has a worker of the user report the result of a job that has become a dead letter.
     FrozenWorker,
+    /// Deploys the user's worker late to an encrypted room of the admin, whose settings change.
+    OrdinaryChanges {
+        protection: Protection,
+        is_queue: bool,
+    },
     /// Has the user and this colleague work on one consumer, which the user creates.
     SharedQueue(User, Scope),
 

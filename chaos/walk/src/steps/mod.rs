@@ -1,6 +1,7 @@
 //! The steps of a walk. Each one calls the SDK, compares the answer with the model, and updates the model. It returns
 //! false if it was refused, or had nothing to act on.
 
+mod changes;
 mod clocks;
 mod consumers;
 mod drain;
@@ -87,6 +88,9 @@ impl World {
             Action::Squat(protection) => self.squat(user, place, protection).boxed_local(),
             Action::Orphan { is_private } => self.orphan(user, is_private).boxed_local(),
             Action::Rejoin { protection, has_grants } => self.rejoin(user, protection, has_grants).boxed_local(),
+            Action::OrdinaryChanges { protection, is_queue } => {
+                self.ordinary_changes(user, protection, is_queue).boxed_local()
+            }
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),

@@ -66,6 +66,8 @@ pub enum Wish {
     Resume,
     /// Gives the second user the role and the keys of the first in a room.
     HandOver(String, &'static str, &'static str),
+    /// Gives a member all keys that the wishing user has in a room.
+    History(String, &'static str),
     /// Replaces a user's key in the cluster and in the rooms.
     Rekey(&'static str),
     /// Certifies a user's key without new rights.

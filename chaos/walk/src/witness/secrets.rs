@@ -182,8 +182,12 @@ impl Witness {
 
     /// A stored keyring also goes to later members if it is shared, and to the new keys and successors of its members.
     pub(super) fn judge_added_wraps(&mut self, sender: Sender, request: &AddWrapsRequest) -> Checked {
-        for (_, wish) in &self.wishes {
-            let Wish::HandOver(subject, from, to) = wish else { continue };
+        for (user, wish) in &self.wishes {
+            let (subject, from, to) = match wish {
+                Wish::HandOver(subject, from, to) => (subject, from, to),
+                Wish::History(subject, to) => (subject, user, to),
+                _ => continue,
+            };
             for room in self.rooms.values_mut().filter(|room| room.subject == *subject) {
                 room.successions.insert((from.to_string(), to.to_string()));
             }
