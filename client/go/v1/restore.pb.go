@@ -541,7 +541,11 @@ type SavedConsumer struct {
 	NextSequence uint64 `protobuf:"varint,8,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
 	// Its unfinished jobs and dead letters, ascending; at most 256 in a request. Only dead letters may lie at or after
 	// `next_sequence`.
-	Jobs          []*SavedJob `protobuf:"bytes,9,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	Jobs []*SavedJob `protobuf:"bytes,9,rep,name=jobs,proto3" json:"jobs,omitempty"`
+	// The entries that it has set aside because its workers cannot read them, ascending.
+	SetAside []*SequenceRange `protobuf:"bytes,20,rep,name=set_aside,json=setAside,proto3" json:"set_aside,omitempty"`
+	// The entries that it has passed without finishing them, and that a work queue therefore keeps; not set = none.
+	Skipped       *SequenceRange `protobuf:"bytes,21,opt,name=skipped,proto3" json:"skipped,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -635,6 +639,20 @@ func (x *SavedConsumer) GetNextSequence() uint64 {
 func (x *SavedConsumer) GetJobs() []*SavedJob {
 	if x != nil {
 		return x.Jobs
+	}
+	return nil
+}
+
+func (x *SavedConsumer) GetSetAside() []*SequenceRange {
+	if x != nil {
+		return x.SetAside
+	}
+	return nil
+}
+
+func (x *SavedConsumer) GetSkipped() *SequenceRange {
+	if x != nil {
+		return x.Skipped
 	}
 	return nil
 }
@@ -1143,7 +1161,7 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\anotices\x18\x02 \x03(\v2\x18.unibus.v1.RestoreNoticeR\anotices\"K\n" +
 	"\x17PutRestoreNoticeRequest\x120\n" +
 	"\x06notice\x18\x01 \x01(\v2\x18.unibus.v1.RestoreNoticeR\x06notice\"\x1a\n" +
-	"\x18PutRestoreNoticeResponse\"\xbb\x02\n" +
+	"\x18PutRestoreNoticeResponse\"\xa6\x03\n" +
 	"\rSavedConsumer\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -1155,7 +1173,9 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"sharedWith\x12#\n" +
 	"\x04rate\x18\a \x01(\v2\x0f.unibus.v1.RateR\x04rate\x12#\n" +
 	"\rnext_sequence\x18\b \x01(\x04R\fnextSequence\x12'\n" +
-	"\x04jobs\x18\t \x03(\v2\x13.unibus.v1.SavedJobR\x04jobs\"\x9d\x01\n" +
+	"\x04jobs\x18\t \x03(\v2\x13.unibus.v1.SavedJobR\x04jobs\x125\n" +
+	"\tset_aside\x18\x14 \x03(\v2\x18.unibus.v1.SequenceRangeR\bsetAside\x122\n" +
+	"\askipped\x18\x15 \x01(\v2\x18.unibus.v1.SequenceRangeR\askipped\"\x9d\x01\n" +
 	"\bSavedJob\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x1e\n" +
 	"\n" +
@@ -1246,6 +1266,7 @@ var file_unibus_v1_restore_proto_goTypes = []any{
 	(*RoomRef)(nil),                  // 17: unibus.v1.RoomRef
 	(*ConsumerSettings)(nil),         // 18: unibus.v1.ConsumerSettings
 	(*Rate)(nil),                     // 19: unibus.v1.Rate
+	(*SequenceRange)(nil),            // 20: unibus.v1.SequenceRange
 }
 var file_unibus_v1_restore_proto_depIdxs = []int32{
 	17, // 0: unibus.v1.FindCutRequest.room:type_name -> unibus.v1.RoomRef
@@ -1254,29 +1275,31 @@ var file_unibus_v1_restore_proto_depIdxs = []int32{
 	18, // 3: unibus.v1.SavedConsumer.settings:type_name -> unibus.v1.ConsumerSettings
 	19, // 4: unibus.v1.SavedConsumer.rate:type_name -> unibus.v1.Rate
 	10, // 5: unibus.v1.SavedConsumer.jobs:type_name -> unibus.v1.SavedJob
-	17, // 6: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
-	9,  // 7: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
-	0,  // 8: unibus.v1.RestoreConsumerRequest.step:type_name -> unibus.v1.RestoreConsumerRequest.Step
-	17, // 9: unibus.v1.RestoreRoomRequest.room:type_name -> unibus.v1.RoomRef
-	1,  // 10: unibus.v1.RestoreRoomRequest.step:type_name -> unibus.v1.RestoreRoomRequest.Step
-	13, // 11: unibus.v1.RestoreRoomRequest.copy:type_name -> unibus.v1.RoomCopy
-	14, // 12: unibus.v1.RestoreRoomRequest.ids:type_name -> unibus.v1.SavedId
-	13, // 13: unibus.v1.RestoreRoomResponse.copy:type_name -> unibus.v1.RoomCopy
-	3,  // 14: unibus.v1.RestoreService.FindCut:input_type -> unibus.v1.FindCutRequest
-	5,  // 15: unibus.v1.RestoreService.ListRestores:input_type -> unibus.v1.ListRestoresRequest
-	7,  // 16: unibus.v1.RestoreService.PutRestoreNotice:input_type -> unibus.v1.PutRestoreNoticeRequest
-	11, // 17: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
-	15, // 18: unibus.v1.RestoreService.RestoreRoom:input_type -> unibus.v1.RestoreRoomRequest
-	4,  // 19: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
-	6,  // 20: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
-	8,  // 21: unibus.v1.RestoreService.PutRestoreNotice:output_type -> unibus.v1.PutRestoreNoticeResponse
-	12, // 22: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
-	16, // 23: unibus.v1.RestoreService.RestoreRoom:output_type -> unibus.v1.RestoreRoomResponse
-	19, // [19:24] is the sub-list for method output_type
-	14, // [14:19] is the sub-list for method input_type
-	14, // [14:14] is the sub-list for extension type_name
-	14, // [14:14] is the sub-list for extension extendee
-	0,  // [0:14] is the sub-list for field type_name
+	20, // 6: unibus.v1.SavedConsumer.set_aside:type_name -> unibus.v1.SequenceRange
+	20, // 7: unibus.v1.SavedConsumer.skipped:type_name -> unibus.v1.SequenceRange
+	17, // 8: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
+	9,  // 9: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
+	0,  // 10: unibus.v1.RestoreConsumerRequest.step:type_name -> unibus.v1.RestoreConsumerRequest.Step
+	17, // 11: unibus.v1.RestoreRoomRequest.room:type_name -> unibus.v1.RoomRef
+	1,  // 12: unibus.v1.RestoreRoomRequest.step:type_name -> unibus.v1.RestoreRoomRequest.Step
+	13, // 13: unibus.v1.RestoreRoomRequest.copy:type_name -> unibus.v1.RoomCopy
+	14, // 14: unibus.v1.RestoreRoomRequest.ids:type_name -> unibus.v1.SavedId
+	13, // 15: unibus.v1.RestoreRoomResponse.copy:type_name -> unibus.v1.RoomCopy
+	3,  // 16: unibus.v1.RestoreService.FindCut:input_type -> unibus.v1.FindCutRequest
+	5,  // 17: unibus.v1.RestoreService.ListRestores:input_type -> unibus.v1.ListRestoresRequest
+	7,  // 18: unibus.v1.RestoreService.PutRestoreNotice:input_type -> unibus.v1.PutRestoreNoticeRequest
+	11, // 19: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
+	15, // 20: unibus.v1.RestoreService.RestoreRoom:input_type -> unibus.v1.RestoreRoomRequest
+	4,  // 21: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
+	6,  // 22: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
+	8,  // 23: unibus.v1.RestoreService.PutRestoreNotice:output_type -> unibus.v1.PutRestoreNoticeResponse
+	12, // 24: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
+	16, // 25: unibus.v1.RestoreService.RestoreRoom:output_type -> unibus.v1.RestoreRoomResponse
+	21, // [21:26] is the sub-list for method output_type
+	16, // [16:21] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_restore_proto_init() }

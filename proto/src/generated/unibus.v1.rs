@@ -13320,6 +13320,12 @@ pub struct SavedConsumer {
     /// `next_sequence`.
     #[prost(message, repeated, tag = "9")]
     pub jobs: ::prost::alloc::vec::Vec<SavedJob>,
+    /// The entries that it has set aside because its workers cannot read them, ascending.
+    #[prost(message, repeated, tag = "20")]
+    pub set_aside: ::prost::alloc::vec::Vec<SequenceRange>,
+    /// The entries that it has passed without finishing them, and that a work queue therefore keeps; not set = none.
+    #[prost(message, optional, tag = "21")]
+    pub skipped: ::core::option::Option<SequenceRange>,
 }
 /// A message that a consumer has not finished.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

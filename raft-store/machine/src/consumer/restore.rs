@@ -8,11 +8,12 @@ use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_LETTERS_MAX, DELAY_MS_MAX, D
 use unibus_proto::log::ConsumerRestore;
 use unibus_proto::row::{ConsumerRow, FailureRow, RoomRow, UnackedRun};
 use unibus_proto::v1::restore_consumer_request::Step as RestoreStep;
-use unibus_proto::v1::{Reject, SavedConsumer, SavedJob, Sharing};
+use unibus_proto::v1::{Reject, SavedConsumer, SavedJob, SequenceRange, Sharing};
 use unibus_trust::room_closed_error;
 
 use super::cursor::{Cursor, REASON_CHARS_MAX};
 use super::dead::{self, DeadLetterShelf};
+use super::set_aside::REMEMBERED_RANGES_MAX;
 use super::settings::{validate_rate, validate_settings, validate_sharing};
 use super::unacked::sequences;
 use super::{
@@ -21,7 +22,7 @@ use super::{
 };
 use crate::apply::Machine;
 use crate::key::Key;
-use crate::level::JOBS_LEVEL;
+use crate::level::{JOBS_LEVEL, ROOM_COPIES_LEVEL};
 use crate::room::{closing, is_ephemeral, retention};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -58,6 +59,9 @@ pub(crate) fn restore_consumer(step: &mut Step<'_>, restore: ConsumerRestore) ->
             if kind == RestoreStep::Finish {
                 row.is_held = false;
                 row.paused = saved.paused;
+                if step.group.feature_level >= ROOM_COPIES_LEVEL {
+                    restore_passed_ranges(&mut row, &saved)?;
+                }
             }
             advance_to_saved_position(Cursor::for_step(row, step), &room, saved)?
         }
@@ -109,6 +113,21 @@ fn create_paused_for_restore(
     };
     rate::change_rate(&mut row, saved.rate, step.now());
     Ok(Cursor::for_step(row, step))
+}
+
+/// Restores the ranges that the consumer has passed without finishing them, so that they stay visible and stored.
+fn restore_passed_ranges(row: &mut ConsumerRow, saved: &SavedConsumer) -> Result<(), Reject> {
+    require_at_most(saved.set_aside.len(), REMEMBERED_RANGES_MAX, "ranges that were set aside")?;
+    let is_passed = |range: &SequenceRange| range.start < range.end && range.end <= saved.next_sequence;
+    let is_valid = saved.set_aside.iter().chain(&saved.skipped).all(is_passed)
+        && saved.set_aside.is_sorted_by(|one, next| one.end <= next.start);
+    require(is_valid, || {
+        invalid(format!("restore consumer {}: expected ascending skipped ranges before its position", saved.name))
+    })?;
+    row.set_aside.clone_from(&saved.set_aside);
+    row.skipped_from = saved.skipped.map_or(0, |range| range.start);
+    row.skipped_to = saved.skipped.map_or(0, |range| range.end);
+    Ok(())
 }
 
 /// Restores one page of unfinished jobs from `saved`, and advances the consumer to the saved position. Ignores jobs
@@ -211,6 +230,8 @@ impl Machine {
                 shared_with: row.shared_with,
                 rate: row.rate,
                 next_sequence: row.next_sequence,
+                set_aside: row.set_aside,
+                skipped: (row.skipped_to > 0).then_some(SequenceRange { start: row.skipped_from, end: row.skipped_to }),
             })
         };
         read_room_consumers(self.rows(), room, usize::MAX).into_iter().map(describe).collect()

@@ -31,7 +31,7 @@ use crate::step::Step;
 
 /// Maximum number of ranges that wait for another user's worker (declined). When the oldest range is dropped, its jobs
 /// have to wait for their full delay. Below feature level 15, the same limit applies to the ranges that are set aside.
-const REMEMBERED_RANGES_MAX: usize = 32;
+pub(super) const REMEMBERED_RANGES_MAX: usize = 32;
 /// Maximum number of ranges that are set aside, which keeps the consumer's row small. Beyond it, the closest ones are
 /// joined, so the finished jobs between them may run again, but no job is forgotten.
 const SET_ASIDE_RANGES_MAX: usize = 1_024;
