@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_host::warning::Warning;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Room, Upload};
+use unibus_proto::v1::Room;
 
 use crate::Publisher;
 pub use crate::close::time_after_handlers;
 pub use crate::e2e::run::{open_run_message, seal_run_messages};
-use crate::e2e::{AckFuture, RoomSealer, Sealer};
+use crate::e2e::{RoomSealer, Sealer};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;
 pub use crate::publish::outbox::Answer;
@@ -30,8 +29,8 @@ use crate::transport::warnings::Warnings;
 use crate::transport::{retries, trace};
 pub use crate::work::claims::Claim;
 use crate::{
-    Client, Error, ErrorCode, Importer, Job, JobError, Message, MessageId, Outbox, Publication, PublisherBuilder,
-    PurgeBefore, Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
+    Client, Error, ErrorCode, Job, JobError, Message, MessageId, Outbox, Publication, PublisherBuilder, PurgeBefore,
+    Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -147,19 +146,6 @@ pub fn until_none_is_ready(mut worker: Worker) -> Worker {
 pub async fn purge_and_count(client: &Client, room: RoomId, before: PurgeBefore) -> Result<(Room, Option<u64>), Error> {
     let answer = client.purge_and_count(room.into(), before).await?;
     Ok((answer.room.unwrap_or_default(), answer.deleted_entries))
-}
-
-/// Like [`Importer::enqueue`], where a message can complete an upload.
-pub async fn import_messages(
-    importer: &Importer,
-    messages: Vec<(Message, Option<Upload>)>,
-) -> Result<Vec<AckFuture>, Error> {
-    importer.enqueue_with_uploads(messages).await
-}
-
-/// Like [`Importer::enqueue_part`], where the part can belong to an upload.
-pub async fn import_part(importer: &Importer, upload: Option<Upload>, part: Bytes) -> Result<AckFuture, Error> {
-    importer.enqueue_part_of(upload, part).await
 }
 
 /// Opens a publisher whose messages `sealer` encrypts, if its room is encrypted.

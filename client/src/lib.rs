@@ -122,7 +122,7 @@ pub use message::position::{MessageRef, Position};
 pub use message::publication::Publication;
 pub use message::received::{Item, Received, RosterChange};
 pub use message::{Message, headers};
-pub use publish::import::Importer;
+pub use publish::import::{ImportedEntry, Importer};
 pub use publish::outbox::Outbox;
 pub use publish::publisher::{Publisher, PublisherBuilder};
 pub use publish::repeat::EarlierMessages;

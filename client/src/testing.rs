@@ -63,6 +63,7 @@ pub fn message(content: impl Into<Message>) -> Received {
         headers,
         body,
         loaded_file: None,
+        restores_sender: false,
     }
 }
 

@@ -293,6 +293,7 @@ mod tests {
             headers: message.headers,
             body: message.body,
             loaded_file: None,
+            restores_sender: false,
         }
     }
 

@@ -29,6 +29,9 @@ pub fn render_message(message: &Received, refusal: Option<Refusal>, offset: usiz
     if message.is_unverified() {
         shown["from_unverified"] = true.into();
     }
+    if let Some(admin) = message.restored_by() {
+        shown["restored_by"] = truncate_field(admin).into();
+    }
     for (name, other) in [("answers", message.reply_to()), ("reacts_to", message.reaction_to())] {
         if let Some(other) = other {
             shown[name] = id(other.0).into();
@@ -104,6 +107,7 @@ mod tests {
             headers: vec![],
             body: "я".repeat(TEXT_CHARS_MAX + 5).into(),
             loaded_file: None,
+            restores_sender: false,
         };
         let first = render_message(&message, None, 0);
         assert_eq!((&first["id"], &first["cut"]["shown_to"]), (&"a.b/7".into(), &TEXT_CHARS_MAX.into()));

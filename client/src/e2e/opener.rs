@@ -143,7 +143,10 @@ impl Opener {
     pub(crate) async fn open_unboxed(&mut self, item: Item) -> Result<(Item, Option<Refusal>), Error> {
         self.room_error = None;
         match item {
-            Item::Message(message) if self.is_plain(&message) => Ok((Item::Message(message), None)),
+            Item::Message(mut message) if self.is_plain(&message) => {
+                message.restore_sender();
+                Ok((Item::Message(message), None))
+            }
             Item::Message(message) => {
                 let opened = self.open_message(message).await?;
                 if opened.is_plain {

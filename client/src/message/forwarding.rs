@@ -7,7 +7,7 @@ use unibus_proto::state::PROOF_HEADER;
 use unibus_proto::v1::Blob;
 
 use crate::Message;
-use crate::headers::{FAILED, UNVERIFIED};
+use crate::headers::{FAILED, RESTORED_BY, RESTORED_FROM, RESTORED_TIME, RESTORED_USER, UNVERIFIED};
 
 /// The name and value of the header that marks a message whose body refers to a blob, such as a file.
 pub(crate) const BLOB_TYPE_HEADER: (&str, &str) = ("unibus-type", "blob");
@@ -26,6 +26,7 @@ impl Message {
         let has_stale_marker =
             self.headers.iter().any(|header| header.name == BLOB_TYPE_HEADER.0) && !self.describes_file();
         let message = if has_stale_marker { self.without(&[BLOB_TYPE_HEADER.0]) } else { self };
+        let message = message.without(&[RESTORED_BY, RESTORED_FROM, RESTORED_TIME, RESTORED_USER]);
         message.without_routing().without(&[FAILED, UNVERIFIED, message_signature::HEADER])
     }
 

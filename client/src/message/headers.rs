@@ -13,6 +13,7 @@
 //! let first = Message::new("how are the disks?").header(headers::THREAD, "disks");
 //! ```
 
+use unibus_proto::id::Handle;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::Header;
 
@@ -31,6 +32,16 @@ pub const REACTION_TO: &str = "unibus-reaction-to";
 pub const TO: &str = "unibus-to";
 /// The reader's SDK adds this header to the message of a guest whose user key is neither known nor certified.
 pub const UNVERIFIED: &str = "unibus-unverified";
+/// The reader's SDK adds this header when it shows a restored message under its original sender. It names the admin who
+/// has brought the message back from a backup, and who alone vouches for the sender and the content.
+pub const RESTORED_BY: &str = "unibus-restored-by";
+/// The subject and sequence that a message had before it was copied from a backup, as `SUBJECT/SEQUENCE`.
+pub const RESTORED_FROM: &str = "unibus-restored-from";
+/// The user who first published a message that was copied from a backup. Any sender can claim this, so use
+/// [`Received::user`] instead.
+pub const RESTORED_USER: &str = "unibus-restored-user";
+/// The time at which a message was first stored before it was copied from a backup, in the form of RFC 3339.
+pub const RESTORED_TIME: &str = "unibus-restored-time";
 /// Marks a reply whose body is the reason why the service has failed.
 pub const FAILED: &str = "unibus-failed";
 /// The W3C trace context of the message's sender.
@@ -166,6 +177,28 @@ impl Received {
     /// then only the nodes' claim.
     pub fn is_unverified(&self) -> bool {
         self.headers.iter().any(|header| header.name == UNVERIFIED)
+    }
+
+    /// Returns the admin who has brought this message back from a backup. That admin, and not [`user`](Self::user), has
+    /// then encrypted or signed it.
+    pub fn restored_by(&self) -> Option<&str> {
+        self.header(RESTORED_BY)
+    }
+
+    /// Shows a restored message under its original sender, and names the publisher in [`RESTORED_BY`]. Call it after the
+    /// message has passed all checks as one of its publisher.
+    #[doc(hidden)]
+    pub fn restore_sender(&mut self) {
+        if !self.restores_sender {
+            return;
+        }
+        let Some(sender) = self.header(RESTORED_USER).and_then(|user| user.parse::<Handle>().ok()) else { return };
+        if *self.user == *sender.as_str() && self.restored_by().is_some() {
+            return;
+        }
+        let publisher = std::mem::replace(&mut self.user, sender.as_str().into());
+        self.headers.retain(|header| header.name != RESTORED_BY);
+        self.headers.push(Header { name: RESTORED_BY.into(), value: publisher.to_string() });
     }
 
     pub(crate) fn mark_unverified(&mut self) {

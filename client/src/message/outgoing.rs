@@ -20,6 +20,8 @@ pub(crate) struct Outgoing {
     reply_to: Option<Box<v1::Position>>,
     /// The upload that this message completes.
     pub upload: Option<v1::Upload>,
+    /// The sequence of the entry of a backup that this message copies; 0 = none.
+    pub original_sequence: u64,
     /// True if nothing waits for the acknowledgement, so that a node may defer it. Only ephemeral rooms do that.
     pub defers_ack: bool,
 }
@@ -28,13 +30,16 @@ impl From<Message> for Outgoing {
     fn from(mut message: Message) -> Self {
         let reply_to = message.take_reply_position().map(|position| Box::new(position.wire()));
         message.drop_oversized_trace();
-        Self { message, id: None, ttl: None, traceparent: None, reply_to, upload: None, defers_ack: false }
-    }
-}
-
-impl From<(Message, Option<v1::Upload>)> for Outgoing {
-    fn from((message, upload): (Message, Option<v1::Upload>)) -> Self {
-        Self { upload, ..message.into() }
+        Self {
+            message,
+            id: None,
+            ttl: None,
+            traceparent: None,
+            reply_to,
+            upload: None,
+            original_sequence: 0,
+            defers_ack: false,
+        }
     }
 }
 
@@ -68,6 +73,7 @@ impl Outgoing {
             traceparent: self.traceparent.clone(),
             reply_to: self.reply_to.clone(),
             upload: self.upload,
+            original_sequence: self.original_sequence,
             defers_ack: false,
         }
     }
@@ -83,6 +89,7 @@ impl Outgoing {
             id: self.id.map(|id| id.0),
             reply_to: self.reply_to,
             upload: self.upload,
+            original_sequence: self.original_sequence,
             ..self.message.into_wire()
         }
     }

@@ -36,7 +36,8 @@ pub struct Received {
     /// The cluster's time when the message was stored (log time), in milliseconds since the Unix epoch. For an
     /// ephemeral message it is the time of a node's wall clock.
     pub time_ms: u64,
-    /// The handle of the user who published the message.
+    /// The handle of the user who published the message. If the room was brought back from a backup, it is the original
+    /// sender, for whom the admin in [`restored_by`](Self::restored_by) vouches.
     pub user: Arc<str>,
     /// The publishing device.
     pub device: DeviceId,
@@ -52,6 +53,9 @@ pub struct Received {
     /// The file whose content was loaded as the body.
     #[doc(hidden)]
     pub loaded_file: Option<Arc<Blob>>,
+    /// True if the nodes have accepted the message as a copy from a backup whose headers name the original sender.
+    #[doc(hidden)]
+    pub restores_sender: bool,
 }
 
 impl Received {

@@ -95,6 +95,7 @@ impl Client {
                 headers: message.headers,
                 body: message.body,
                 loaded_file: None,
+                restores_sender: message.original.is_some_and(|original| original.restores_sender),
             });
         }
         Ok((messages, end))

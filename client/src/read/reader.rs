@@ -343,7 +343,8 @@ async fn decrypt_all_items(sealer: &Sealer, items: Vec<Item>) -> Result<Vec<Open
     let mut plaintext_rooms: BTreeMap<RoomId, Arc<str>> = BTreeMap::new();
     for item in items {
         match item {
-            Item::Message(message) if plaintext_rooms.get(&message.room_id) == Some(&message.subject) => {
+            Item::Message(mut message) if plaintext_rooms.get(&message.room_id) == Some(&message.subject) => {
+                message.restore_sender();
                 all.push(Opened { message, refusal: None, is_plain: true });
             }
             Item::Message(message) => {

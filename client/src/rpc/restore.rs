@@ -1,19 +1,22 @@
 //! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and storing and reading the
-//! signed notices that confirm restores. Also restores the consumers of a single room from a backup.
+//! signed notices that confirm restores. Also restores a single room and its consumers from a backup.
 
 use unibus_macros::compiled_once;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1;
 use unibus_proto::v1::restore_consumer_request::Step;
+use unibus_proto::v1::restore_room_request::Step as RoomStep;
 
 use crate::transport::nodes::Target;
+use crate::transport::platform::random;
 use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode, Position, RoomKey};
 
 unary!(read find_cut, "RestoreService/FindCut", v1::FindCutRequest, v1::FindCutResponse);
 unary!(restore_consumer, "RestoreService/RestoreConsumer", v1::RestoreConsumerRequest, v1::RestoreConsumerResponse);
+unary!(restore_room, "RestoreService/RestoreRoom", v1::RestoreRoomRequest, v1::RestoreRoomResponse);
 unary!(read restores_list, "RestoreService/ListRestores", v1::ListRestoresRequest, v1::ListRestoresResponse);
 unary!(put_notice, "RestoreService/PutRestoreNotice", v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
@@ -67,6 +70,52 @@ impl Client {
         }
         let request = v1::PutRestoreNoticeRequest { notice: Some(notice) };
         self.core.put_notice(&self.core.target(Target::Any), request).await.map(drop)
+    }
+
+    /// Returns a random producer id.
+    #[doc(hidden)]
+    pub fn new_producer_id(&self) -> ProducerId {
+        ProducerId(random(&self.core.platform))
+    }
+
+    /// Returns how far a room has been filled from a backup, or `None` if it is no copy. Only for admins of the room.
+    #[doc(hidden)]
+    pub async fn room_copy(&self, room: RoomId) -> Result<Option<v1::RoomCopy>, Error> {
+        self.send_room_restore_step(room, RoomStep::Unspecified, None, Vec::new()).await
+    }
+
+    /// Begins to fill a new room from a backup, or continues an incomplete copy, and returns its progress. Until
+    /// [`finish_room_copy`](Self::finish_room_copy), only the producer of `copy` can publish there.
+    #[doc(hidden)]
+    pub async fn begin_room_copy(&self, room: RoomId, copy: v1::RoomCopy) -> Result<v1::RoomCopy, Error> {
+        let copy = self.send_room_restore_step(room, RoomStep::Begin, Some(copy), Vec::new()).await?;
+        copy.ok_or_else(|| Error::new(ErrorCode::VersionSkew, "restore a room: the node's response contains no copy"))
+    }
+
+    /// Makes an incomplete copy remember message ids, which must be in the order of their age. Safe to repeat.
+    #[doc(hidden)]
+    pub async fn restore_ids(&self, room: RoomId, ids: &[v1::SavedId]) -> Result<(), Error> {
+        for page in ids.chunks(BATCH_MESSAGES_MAX) {
+            self.send_room_restore_step(room, RoomStep::Ids, None, page.to_vec()).await?;
+        }
+        Ok(())
+    }
+
+    /// Completes the copy of a room, so that its members can publish. Safe to repeat.
+    #[doc(hidden)]
+    pub async fn finish_room_copy(&self, room: RoomId) -> Result<(), Error> {
+        self.send_room_restore_step(room, RoomStep::Finish, None, Vec::new()).await.map(drop)
+    }
+
+    async fn send_room_restore_step(
+        &self,
+        room: RoomId,
+        step: RoomStep,
+        copy: Option<v1::RoomCopy>,
+        ids: Vec<v1::SavedId>,
+    ) -> Result<Option<v1::RoomCopy>, Error> {
+        let request = v1::RestoreRoomRequest { room: Some(RoomKey::from(room).wire()), step: step.into(), copy, ids };
+        Ok(self.core.restore_room(&self.core.target(Target::Any), request).await?.copy)
     }
 
     /// Creates a consumer from a backup in the restored copy of its room, and keeps it paused until

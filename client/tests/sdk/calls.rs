@@ -510,6 +510,7 @@ async fn of_each_plaintext_room_it_is_asked_once_whether_it_is_encrypted() {
             headers: Vec::new(),
             body: "hi".into(),
             loaded_file: None,
+            restores_sender: false,
         });
     }
     let before = cluster.lock().room_reads;

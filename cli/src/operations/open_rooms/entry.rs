@@ -144,6 +144,7 @@ mod tests {
             headers: vec![],
             body: body.into(),
             loaded_file: None,
+            restores_sender: false,
         }
     }
 

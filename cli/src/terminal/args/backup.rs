@@ -101,22 +101,22 @@ pub struct BackupRetentionArgs {
 /// Copies one room from a backup into a new room of the running cluster
 ///
 /// Use this command to recover a room or messages that were deleted by mistake. The backup is verified first. The new
-/// room gets the messages in their original order, with their headers and files, under new sequence numbers. The copies
-/// are published under your name. The headers `unibus-restored-user`, `unibus-restored-time` and `unibus-restored-from`
-/// record the original author, time and position.
+/// room gets the messages in their original order under new sequence numbers, with their files, ids and remaining times
+/// to live. It also gets the keys (`kv`), the schedules, and the consumers with their positions, unfinished jobs and dead
+/// letters. Nobody can read more in it than in the original.
 ///
-/// The new room also gets the keys (`kv`), the schedules, and the consumers of all users with their positions,
-/// unfinished jobs and dead letters. Members are added last, and only with --with-members. Some things are not copied,
-/// such as retention settings and messages that have a time to live; a warning says how many.
+/// Under its own subject, the room comes back with its members and settings. If you are an admin of the cluster, the
+/// messages have their original senders too, and are marked as restored by you. Under another subject, the copy deletes
+/// nothing, and you are the sender of its messages.
 ///
-/// The original room does not have to exist any more. If it was encrypted, run the command as one of its members. If
-/// the command is interrupted, run it again within a day to continue without creating duplicates.
+/// If the room was encrypted, run the command as one of its members. If the command is interrupted, run it again; other
+/// publishers wait until the copy is complete. If it leaves anything out, it says what, and exits with 3.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
-  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old
-  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old --at 2026-12-24T01-20-33.120Z
-  unibusctl backup extract /mnt/backup/unibus team.chat --as team.chat --with-members",
+  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders
+  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old --messages-only
+  unibusctl backup extract /mnt/backup/unibus ops.orders --as ops.orders-old --at 2026-12-24T01-20-33.120Z",
     after_help = "Next: unibusctl sub ROOM --from earliest --until-end"
 )]
 pub struct BackupExtractArgs {
@@ -130,15 +130,14 @@ pub struct BackupExtractArgs {
     /// Name of the backup, as shown by `backup list`; by default the newest
     #[arg(long, value_name = "NAME")]
     pub at: Option<String>,
-    /// Add the members that the room had in the backup, with their roles. Each of them can read the whole copy, even one
-    /// who joined late or was removed after the backup
+    /// Add the members also under another subject or with --messages-only. Each can read the same messages as before
     #[arg(long)]
     pub with_members: bool,
     /// Skip the messages, keys and schedules that this device cannot decrypt. Without this option, the command copies
     /// nothing if there are any
     #[arg(long)]
     pub skip_unreadable: bool,
-    /// Do not copy keys, schedules and consumers. Use this if you only want to read the old messages
+    /// Do not copy keys, schedules, consumers and members. Use this if you only want to read the old messages
     #[arg(long)]
     pub messages_only: bool,
 }

@@ -7,7 +7,7 @@ use unibus_proto::ended::KeyId;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::PROOF_HEADER;
 use unibus_proto::v1::delivery::Entry;
-use unibus_proto::v1::{Room, SealedBody};
+use unibus_proto::v1::{Room, RoomRole, SealedBody};
 use unibus_trust::Roster;
 
 use super::{Sealer, SealerState};
@@ -30,7 +30,27 @@ impl Sealer {
     }
 
     /// Like [`open`](Self::open), without an allocation for the future of each message.
-    pub(crate) async fn open_unboxed(&self, mut message: Received) -> Result<Opened, Error> {
+    pub(crate) async fn open_unboxed(&self, message: Received) -> Result<Opened, Error> {
+        let mut opened = self.open_as_published(message).await?;
+        if opened.message.restores_sender {
+            opened.message.restores_sender =
+                opened.refusal.is_none() && (opened.is_plain || self.is_from_admin(&opened.message).await);
+            opened.message.restore_sender();
+        }
+        Ok(opened)
+    }
+
+    /// Returns whether the signed roster had a message's publisher as an admin. Otherwise a lying node could help any
+    /// member to write under another name.
+    async fn is_from_admin(&self, message: &Received) -> bool {
+        let state = self.state.lock().await;
+        let roster = state.rooms.roster(message.room_id);
+        let standing = roster.and_then(|roster| roster.role_and_key_at(&message.user, message.roster_sequence()));
+        standing.is_some_and(|(role, _)| role == RoomRole::Admin)
+    }
+
+    /// Opens a message as one of the user whom the nodes name.
+    async fn open_as_published(&self, mut message: Received) -> Result<Opened, Error> {
         let mut state = self.state.lock().await;
         if self.verifier.is_pinned_to_other_room(&mut state.rooms, &message.subject, message.room_id).await? {
             return Ok(Opened { message, refusal: Some(Refusal::Misbound), is_plain: false });

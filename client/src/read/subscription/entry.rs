@@ -88,6 +88,7 @@ impl EntryRun {
             headers: message.headers()?,
             body: message.read_last_bytes_field(6).map(|body| self.chunk.slice(body))?,
             loaded_file: None,
+            restores_sender: false,
         })
     }
 
@@ -124,6 +125,7 @@ pub(crate) fn delivery_to_item(
                 headers: message.headers,
                 body: message.body,
                 loaded_file: None,
+                restores_sender: message.original.is_some_and(|original| original.restores_sender),
             })))
         }
         Some(delivery::Entry::Part(_)) => Ok(None),

@@ -60,6 +60,7 @@ mod tests {
             headers: vec![],
             body: Default::default(),
             loaded_file: None,
+            restores_sender: false,
         }
     }
 

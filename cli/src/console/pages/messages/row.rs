@@ -157,7 +157,11 @@ pub fn render_content(page: &Page, message: &Received, refusal: Option<Refusal>,
 
 /// Renders the name of the user who published a message, with a badge if it is unverified.
 pub fn render_sender(message: &Received) -> Markup {
-    html! { (ui::text(&message.user)) @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) } }
+    html! {
+        (ui::text(&message.user))
+        @if message.is_unverified() { " " (ui::badge(Tone::Warning, "unverified")) }
+        @if let Some(admin) = message.restored_by() { span.muted { ", restored by " (ui::text(admin)) } }
+    }
 }
 
 /// Renders a stored file's name and size, with a link that downloads it.

@@ -142,6 +142,9 @@ impl ChatPrinter<'_> {
         if message.is_unverified() {
             line.push_str(" (unverified)");
         }
+        if let Some(admin) = message.restored_by() {
+            line.push_str(&format!(" (restored by {})", preview(admin.as_bytes(), Some(64))));
+        }
         if let Some(thread) = envelope.thread.as_ref().filter(|_| self.thread.is_none()) {
             line.push_str(&format!(" [{}]", preview(thread.as_bytes(), Some(40))));
         }

@@ -347,7 +347,9 @@ fn text_line(message: &Received, body: &str) -> String {
     let time = rfc3339(message.time_ms);
     let place = sequence_text(message);
     let mark = if message.is_unverified() { " (unverified)" } else { "" };
-    format!("{time}\t{}\t{place}\t{}{mark}\t{body}", message.subject, message.user)
+    let restorer = message.restored_by().map(|admin| format!(" (restored by {})", preview(admin.as_bytes(), Some(64))));
+    let restorer = restorer.unwrap_or_default();
+    format!("{time}\t{}\t{place}\t{}{mark}{restorer}\t{body}", message.subject, message.user)
 }
 
 /// The sequence of a message; `None` in an ephemeral room.
@@ -418,6 +420,7 @@ mod tests {
             headers: vec![Header { name: "a".into(), value: "b".into() }],
             body: body.to_vec().into(),
             loaded_file: None,
+            restores_sender: false,
         })
     }
 

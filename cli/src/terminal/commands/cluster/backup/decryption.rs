@@ -1,4 +1,4 @@
-//! Verifies and decrypts an encrypted room of a backup for `backup extract`, with the client that `--backup` uses. The
+//! Verifies an encrypted or signed room of a backup for `backup extract` and decrypts it, with the client that `--backup` uses. The
 //! running cluster adds the keys that this device was given after the backup.
 
 use std::collections::BTreeMap;
@@ -17,8 +17,13 @@ use crate::base::exit::Result;
 use crate::session::{During, Session, bus};
 
 const STEP: &str = "verify the room";
+/// Maximum number of messages that are decrypted from the backup and encrypted for the new room as one batch.
+/// Encryption keys are saved and synced to disk once per batch.
+const BATCH_MESSAGES_MAX: usize = 256;
+/// A batch is full once its bodies have this many bytes.
+const BATCH_BYTES_MAX: usize = 4 << 20;
 
-/// An encrypted room of a backup whose roster is verified.
+/// An encrypted or signed room of a backup whose roster is verified.
 pub struct VerifiedRoom {
     subject: Subject,
     /// The bus whose calls the backup answers. It reads the device's key store, but never changes it.
@@ -42,7 +47,7 @@ impl VerifiedRoom {
             Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => false,
             found => found.map(|_| true).during(STEP)?,
         };
-        if is_live {
+        if is_live && contents.rooms.values().any(|room| room.description.policy.is_some_and(|policy| policy.encrypt)) {
             contents.later_wraps = fetch_wraps(client, id).await.during("fetch the room's keys")?;
         }
         let roster = contents.shards.values().flat_map(|shard| shard.roster(id, 0, usize::MAX));
@@ -98,7 +103,7 @@ pub struct SavedReader {
 
 impl SavedReader {
     /// Decrypts messages, and returns them in the same order. An unreadable message has a refusal.
-    pub async fn open(&self, messages: Vec<Received>) -> std::result::Result<Vec<Opened>, Error> {
+    async fn open(&self, messages: Vec<Received>) -> std::result::Result<Vec<Opened>, Error> {
         let mut opened = self.saved.open(messages.clone()).await?;
         let lacks_letter = |at: &usize| {
             matches!(opened[*at].refusal, Some(Refusal::KeyPending | Refusal::NotShared))
@@ -123,6 +128,36 @@ impl SavedReader {
             opened[at] = message;
         }
         Ok(opened)
+    }
+}
+
+/// Messages of a saved room that are decrypted together.
+#[derive(Default)]
+pub struct Batch {
+    messages: Vec<Received>,
+    bytes: usize,
+}
+
+impl Batch {
+    pub fn push(&mut self, message: Received) {
+        self.bytes += message.body.len();
+        self.messages.push(message);
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.messages.len() >= BATCH_MESSAGES_MAX || self.bytes >= BATCH_BYTES_MAX
+    }
+
+    /// Empties the batch, and returns its messages as a reader of the room gets them. `reader` is `None` for a room that is
+    /// neither encrypted nor signed.
+    pub async fn open(&mut self, reader: Option<&SavedReader>) -> Result<Vec<(Received, Option<Refusal>)>> {
+        let mut messages = std::mem::take(self).messages;
+        let Some(reader) = reader.filter(|_| !messages.is_empty()) else {
+            messages.iter_mut().for_each(Received::restore_sender);
+            return Ok(messages.into_iter().map(|message| (message, None)).collect());
+        };
+        let opened = reader.open(messages).await.during("decrypt a message")?;
+        Ok(opened.into_iter().map(|opened| (opened.message, opened.refusal)).collect())
     }
 }
 

@@ -1,17 +1,22 @@
 //! The `backup` commands, which create, list and verify backups, and extract a room from one.
 
 mod consumers;
+mod copier;
 mod create;
 mod decryption;
 mod extract;
+mod ids;
 mod kept;
 mod members;
 mod moved_parts;
 pub mod offline;
+mod omissions;
 mod place;
+mod roster;
 mod saved_files;
 mod saved_room;
 mod state;
+mod survey;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -30,6 +30,21 @@ impl SequenceMap {
         Some((moved.from + passed, moved.to + passed))
     }
 
+    /// Returns the new sequence of the entry at `from`, if it was copied.
+    pub fn get(&self, from: u64) -> Option<u64> {
+        self.last_below(from.saturating_add(1)).filter(|(old, _)| *old == from).map(|(_, new)| new)
+    }
+
+    /// Returns the sequence in the new room that parts the copies of the entries below `end` from the later ones.
+    pub fn boundary(&self, end: u64) -> u64 {
+        self.last_below(end).map_or(0, |(_, new)| new + 1)
+    }
+
+    /// Counts the entries whose new sequence is below `end`.
+    pub fn count_moved_below(&self, end: u64) -> u64 {
+        self.0.iter().map(|moved| moved.count.min(end.saturating_sub(moved.to))).sum()
+    }
+
     /// Translates the sequences of a file's parts to those in the new room. Returns an empty list if any part is
     /// missing.
     pub fn translate_parts(&self, parts: &[PartRun]) -> Vec<PartRun> {

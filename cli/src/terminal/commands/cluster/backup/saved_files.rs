@@ -17,10 +17,6 @@ pub struct SavedFiles {
 }
 
 impl SavedFiles {
-    pub fn is_empty(&self) -> bool {
-        self.messages.is_empty()
-    }
-
     pub fn add_part(&mut self, sequence: u64) {
         self.parts.insert(sequence, None);
     }

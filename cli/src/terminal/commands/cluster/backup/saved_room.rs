@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use unibus_client::Received;
 use unibus_host::backup::{BackupDir, BackupError, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::{Key, ordinal, range_of_room};
@@ -16,15 +17,22 @@ use unibus_machine::{Machine, MemoryRows};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
-use unibus_proto::id::{GroupId, RoomId};
+use unibus_proto::id::{DeviceId, GroupId, InvalidId, ProducerId, RoomId};
+use unibus_proto::limits::{MESSAGE_ID_LIFETIME, PRODUCER_LIFETIME};
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
-use unibus_proto::row::{DirectoryRow, MemberRow, RoomIdsRow, RoomRow, SpanRow, SubjectRow};
+use unibus_proto::position::Sequence;
+use unibus_proto::row::{
+    DirectoryRow, IdPageRow, KeyringRow, MemberRow, MessageIdRow, ProducerRow, RoomRow, RosterRow, SpanRow, SubjectRow,
+};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{BackupRecord, Delivery, RoomMember, SavedConsumer, StateEntry, delivery::Entry};
+use unibus_proto::v1::{
+    BackupRecord, Delivery, Keyring, RoomMember, RosterEvent, SavedConsumer, StateEntry, StoredMessage, delivery::Entry,
+};
 
 use super::PROGRESS_INTERVAL;
+use super::ids::RememberedId;
 use super::offline::BackupContents;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes};
@@ -46,9 +54,35 @@ pub struct SavedRoom {
     pub state: Vec<StateEntry>,
     /// The room's consumers, whichever user owns them.
     pub consumers: Vec<SavedConsumer>,
-    /// Number of message ids that the room remembered for deduplication.
-    pub message_ids: u64,
+    /// The events of the room's roster with their sequences, oldest first. They are not verified.
+    pub roster: Vec<(u64, RosterEvent)>,
+    /// The message ids that the room would still remember, oldest first.
+    pub ids: Vec<RememberedId>,
+    /// Number of the producers with a chosen name that the room would still remember.
+    pub named_producers: u64,
+    /// The keyrings of the room's retained messages.
+    pub keyrings: Vec<SavedKeyring>,
+    /// The cluster's time when the room was opened, in milliseconds since the Unix epoch. It decides what has expired.
+    pub now_ms: u64,
+    was_ever_queue: bool,
     timeline: Timeline,
+}
+
+/// A keyring of a saved room.
+pub struct SavedKeyring {
+    /// Sequence of its last message.
+    pub last_sequence: u64,
+    /// The devices for which it was wrapped.
+    pub readers: BTreeSet<DeviceId>,
+}
+
+/// A message or the part of a file in a saved room.
+pub struct SavedEntry {
+    pub sequence: u64,
+    pub time_ms: u64,
+    /// The end of its time to live, in milliseconds since the Unix epoch; 0 = never.
+    pub expires_ms: u64,
+    pub content: Entry,
 }
 
 /// The entries of a saved room, in segment files that were verified.
@@ -84,12 +118,13 @@ struct SegmentFile {
 
 impl SavedRoom {
     /// Opens the room `subject` in the backup `name` of the folder `dir`, or in the newest backup if `name` is `None`.
-    /// If the room is encrypted, it also returns the contents with which `reader` verifies and decrypts it.
+    /// If the room is encrypted or signed, it also returns the contents with which `reader` verifies and decrypts it.
     pub fn open(
         dir: &Path,
         name: Option<&str>,
         subject: &Subject,
         reader: &Identity,
+        now_ms: u64,
         out: Output,
     ) -> Result<(Self, Option<BackupContents>)> {
         let backups = BackupDir::open(dir);
@@ -109,18 +144,52 @@ impl SavedRoom {
         })?;
         let timeline = shard.read_timeline(id, &row, out)?;
         let load = || BackupContents::load_for_copy(&record, &meta, (group, &shard), (id, row.clone()), reader);
-        let contents = row.policy.is_some_and(|policy| policy.encrypt).then(load).transpose()?;
-        let members = shard.read_members(id)?;
-        let state = shard.read_state_entries(id)?;
-        let consumers = shard.read_consumers(id)?;
-        let message_ids = shard.read_row::<RoomIdsRow>(&Key::RoomIds(id))?.map_or(0, |ids| ids.count);
-        Ok((Self { id, row, members, state, consumers, message_ids, timeline }, contents))
+        let contents = row.policy.is_some_and(|policy| policy.encrypt || policy.sign).then(load).transpose()?;
+        let roster = shard.read_roster(id)?;
+        let saved = Self {
+            members: shard.read_members(id)?,
+            state: shard.read_state_entries(id)?,
+            consumers: shard.read_consumers(id)?,
+            ids: shard.read_ids(id, now_ms)?,
+            named_producers: shard.count_named_producers(id, now_ms)?,
+            keyrings: shard.read_keyrings(id, row.floor)?,
+            was_ever_queue: roster.iter().any(|(_, event)| event.until_acked == Some(true)),
+            id,
+            row,
+            roster,
+            now_ms,
+            timeline,
+        };
+        Ok((saved, contents))
     }
 
-    /// Iterates over the room's entries, starting at the oldest retained one. Skips messages that were erased or had a
-    /// time to live, because those were meant to disappear.
-    pub fn entries(&self) -> Entries<'_> {
-        self.timeline.entries()
+    pub fn was_ever_queue(&self) -> bool {
+        self.was_ever_queue
+    }
+
+    /// Iterates over the room's messages and the parts of its files, without those that were erased or have expired.
+    pub fn entries(&self) -> LiveEntries<'_> {
+        LiveEntries { stored: self.timeline.entries(), now_ms: self.now_ms, erased: 0 }
+    }
+
+    /// Converts a stored message to the form in which a subscription would have received it from a node.
+    pub fn to_received(&self, sequence: u64, time_ms: u64, message: StoredMessage) -> Result<Received> {
+        let invalid = |error: InvalidId| Failure::local(format!("sequence {sequence}: {error}"));
+        Ok(Received {
+            room_id: self.id,
+            subject: self.row.subject.as_str().into(),
+            sequence: Sequence(sequence),
+            ephemeral: false,
+            time_ms,
+            user: message.user.into(),
+            device: DeviceId::from_bytes(&message.device_id).map_err(invalid)?,
+            producer: ProducerId::from_bytes(&message.producer_id).map_err(invalid)?,
+            number: message.number,
+            headers: message.headers,
+            body: message.body,
+            loaded_file: None,
+            restores_sender: message.original.is_some_and(|original| original.restores_sender),
+        })
     }
 }
 
@@ -133,7 +202,7 @@ impl Timeline {
 
     /// Returns a reader of the entries, starting at one that was read before.
     pub fn entries_at(&self, cursor: Cursor) -> Entries<'_> {
-        Entries { room: self, next: cursor, reading: None, skipped: 0, erased: 0 }
+        Entries { room: self, next: cursor, reading: None }
     }
 
     /// Returns the first sequence at or after `sequence` whose entry is not deleted.
@@ -262,11 +331,70 @@ impl<'a> Snapshot<'a> {
         Ok(found)
     }
 
+    /// Like [`read_room_rows`](Self::read_room_rows), and decodes the values.
+    fn decode_room_rows<M: Message + Default>(&self, kind: u8, room: RoomId) -> Result<Vec<(Bytes, M)>> {
+        let decode = |(key, value)| Ok((key, M::decode(value).map_err(|error| Failure::local(error.to_string()))?));
+        self.read_room_rows(kind, room)?.into_iter().map(decode).collect()
+    }
+
+    fn read_roster(&self, room: RoomId) -> Result<Vec<(u64, RosterEvent)>> {
+        let decode = |(_, row): (Bytes, RosterRow)| {
+            let entry = row.entry.unwrap_or_default();
+            let event = entry.event.unwrap_or_default().decode_unverified();
+            Ok((entry.sequence, event.map_err(|error| Failure::local(format!("read the roster: {error}")))?))
+        };
+        self.decode_room_rows(ordinal::ROSTER, room)?.into_iter().map(decode).collect()
+    }
+
+    /// Reads the message ids of `room` whose lifetime is not over at `now_ms`, oldest first.
+    fn read_ids(&self, room: RoomId, now_ms: u64) -> Result<Vec<RememberedId>> {
+        let mut rows: BTreeMap<Bytes, MessageIdRow> =
+            self.decode_room_rows(ordinal::MESSAGE_ID, room)?.into_iter().collect();
+        let mut ids = Vec::new();
+        for (_, page) in self.decode_room_rows::<IdPageRow>(ordinal::ID_PAGE, room)? {
+            if now_ms.saturating_sub(page.last_ms) >= MESSAGE_ID_LIFETIME.as_millis() as u64 {
+                continue;
+            }
+            for hash in page.hashes.as_chunks().0 {
+                let row = rows.remove(&Key::MessageId(room, *hash).encode()[..]);
+                ids.extend(row.map(|row| RememberedId { hash: *hash, row, stored_ms: page.last_ms }));
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Counts the producers that are remembered for the default time, which clients leave to those with a chosen name.
+    fn count_named_producers(&self, room: RoomId, now_ms: u64) -> Result<u64> {
+        let is_named = |row: &ProducerRow| {
+            row.kept_ms == 0 && now_ms.saturating_sub(row.used_ms) < PRODUCER_LIFETIME.as_millis() as u64
+        };
+        Ok(self.decode_room_rows(ordinal::PRODUCER, room)?.iter().filter(|(_, row)| is_named(row)).count() as u64)
+    }
+
+    /// Reads the keyrings that seal messages at or above `floor`, and no state.
+    fn read_keyrings(&self, room: RoomId, floor: u64) -> Result<Vec<SavedKeyring>> {
+        let mut keyrings = BTreeMap::new();
+        for (_, row) in self.decode_room_rows::<KeyringRow>(ordinal::KEYRING, room)? {
+            let signed = row.keyring.unwrap_or_default();
+            let terms = signed.decode_unverified::<Keyring>().ok().and_then(|keyring| keyring.terms);
+            if row.end_sequence > floor && terms.is_some_and(|terms| !terms.is_for_state) {
+                let keyring = SavedKeyring { last_sequence: row.end_sequence - 1, readers: BTreeSet::new() };
+                keyrings.insert(signed.payload_hash(), keyring);
+            }
+        }
+        for (key, _) in self.read_room_rows(ordinal::WRAP, room)? {
+            if let Some(Key::Wrap(_, id, reader, _)) = Key::parse(&key)
+                && let Some(keyring) = keyrings.get_mut(&id)
+            {
+                keyring.readers.insert(reader);
+            }
+        }
+        Ok(keyrings.into_values().collect())
+    }
+
     /// Reads the keys, locks and schedules of `room` from the snapshot, without decrypting them.
     fn read_state_entries(&self, room: RoomId) -> Result<Vec<StateEntry>> {
-        let decode =
-            |(_, value): (Bytes, Bytes)| StateEntry::decode(value).map_err(|error| Failure::local(error.to_string()));
-        self.read_room_rows(ordinal::ENTRY, room)?.into_iter().map(decode).collect()
+        Ok(self.decode_room_rows(ordinal::ENTRY, room)?.into_iter().map(|(_, entry)| entry).collect())
     }
 
     /// Reads the consumers of `room` from the snapshot, with their positions and unfinished jobs.
@@ -391,14 +519,19 @@ impl<'a> Snapshot<'a> {
     }
 }
 
-/// An iterator over a saved room's entries in ascending order of sequence. It reads the files in chunks.
+/// A reader of a saved room's entries in ascending order of sequence. It reads the files in chunks.
 pub struct Entries<'a> {
     room: &'a Timeline,
     /// The place from which the next entry is searched, and the sequence that it must have. Any other sequence means
     /// that the backup is damaged.
     next: Cursor,
     reading: Option<SegmentReader<'a>>,
-    skipped: u64,
+}
+
+/// An iterator over the messages and parts of a saved room that a reader would still get.
+pub struct LiveEntries<'a> {
+    stored: Entries<'a>,
+    now_ms: u64,
     erased: u64,
 }
 
@@ -411,46 +544,42 @@ struct SegmentReader<'a> {
     offset: u64,
 }
 
-impl Iterator for Entries<'_> {
-    type Item = Result<Delivery>;
+impl Iterator for LiveEntries<'_> {
+    type Item = Result<SavedEntry>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.read_next().transpose()
     }
 }
 
-impl Entries<'_> {
-    /// Number of messages that were left out so far because they have a time to live.
-    pub fn skipped(&self) -> u64 {
-        self.skipped
-    }
-
+impl LiveEntries<'_> {
     /// Number of messages that were left out so far because they were erased.
     pub fn erased(&self) -> u64 {
         self.erased
     }
 
-    fn read_next(&mut self) -> Result<Option<Delivery>> {
-        while let Some((cursor, stored)) = self.read_stored()? {
-            let path = &self.room.files[cursor.file].path;
-            let expires = expires_ms(&stored.bytes) > 0;
-            let delivery = Delivery::decode(stored.bytes);
-            let delivery = delivery.map_err(|error| damaged_file_error(path, error.to_string(), "an entry"))?;
-            // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
-            let is_wiped = matches!(&delivery.entry, Some(Entry::Part(part)) if part.body.is_empty());
-            if self.room.erased_unwiped.contains(&cursor.sequence) || (is_wiped && !expires) {
-                self.erased += 1;
-            } else if expires {
-                self.skipped += u64::from(is_wiped || matches!(delivery.entry, Some(Entry::Message(_))));
-            } else {
-                return Ok(Some(delivery));
+    fn read_next(&mut self) -> Result<Option<SavedEntry>> {
+        let room = self.stored.room;
+        while let Some((cursor, stored)) = self.stored.read_stored()? {
+            let expires_ms = expires_ms(&stored.bytes);
+            let path = &room.files[cursor.file].path;
+            let Delivery { sequence, time_ms, entry } = Delivery::decode(stored.bytes)
+                .map_err(|error| damaged_file_error(path, error.to_string(), "an entry"))?;
+            match entry {
+                None | Some(Entry::Roster(_)) => {}
+                _ if (1..=self.now_ms).contains(&expires_ms) => {}
+                _ if room.erased_unwiped.contains(&sequence) => self.erased += 1,
+                // A wipe leaves a part without content in place of a message. The parts of a file are never empty.
+                Some(Entry::Part(part)) if part.body.is_empty() => self.erased += 1,
+                Some(content) => return Ok(Some(SavedEntry { sequence, time_ms, expires_ms, content })),
             }
         }
         Ok(None)
     }
+}
 
-    /// Returns the next entry as it is stored, with its place. Unlike the iterator, it also returns messages that were
-    /// erased or have a time to live.
+impl Entries<'_> {
+    /// Returns the next entry as it is stored, with its place, even if it was erased or has expired.
     pub fn read_stored(&mut self) -> Result<Option<(Cursor, StoredDelivery)>> {
         let room = self.room;
         let (owner, id, floor) = (room.owner, room.id, room.row.floor);

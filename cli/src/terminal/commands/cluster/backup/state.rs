@@ -11,28 +11,61 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateEntry;
 use unibus_proto::v1::timetable::Times;
 
-use super::extract::Omissions;
-use crate::base::exit::Result;
+use super::decryption::VerifiedRoom;
+use super::omissions::Omissions;
+use super::saved_room::SavedRoom;
+use crate::base::exit::{Failure, Result};
+use crate::base::output::Output;
 use crate::base::time::now_ms;
 use crate::operations::people::device::devices;
 use crate::operations::state::state_of;
 use crate::session::During;
+use crate::terminal::args::BackupExtractArgs;
 
 /// Maximum number of keys or schedules that are written concurrently, so that a distant client does not wait a round
 /// trip for each.
 const CONCURRENT_WRITES_MAX: usize = 32;
 
-/// Returns those of a backup's keys and schedules that can be copied to the new room, and records all other `entries`
-/// in `omissions`. `may_fire` returns whether a schedule's author may still publish.
+/// Returns the saved room's keys, locks and schedules. In an encrypted or signed room, they are verified first.
+pub async fn read_entries(
+    saved: &SavedRoom,
+    verified: Option<&VerifiedRoom>,
+    args: &BackupExtractArgs,
+) -> Result<Vec<Entry>> {
+    if args.messages_only || saved.state.is_empty() {
+        return Ok(Vec::new());
+    }
+    let Some(verified) = verified else {
+        return Ok(saved.state.iter().map(|entry| Entry::of_plaintext(&args.room, entry.clone())).collect());
+    };
+    let entries = verified.state().await?;
+    let unreadable =
+        entries.iter().filter(|entry| entry.kind() != StateKind::Lock).find_map(|entry| entry.value().err());
+    match unreadable.filter(|_| !args.skip_unreadable) {
+        Some(first) => Err(Failure::local(format!(
+            "{} {:?} cannot be decrypted on this device: {}; nothing was copied",
+            kind_noun(first.kind),
+            first.name,
+            first.refusal
+        ))
+        .remedy("run this command as a member who could read it at the time of the backup, or add --skip-unreadable")),
+        None => Ok(entries),
+    }
+}
+
+/// Returns those of a backup's keys and schedules that can be copied to the new room, and records in `omissions` the
+/// others whose time is not over. `may_fire` returns whether a schedule's author may still publish.
 pub fn select_entries_to_copy(
     mut entries: Vec<Entry>,
     may_fire: impl Fn(&Entry) -> bool,
     omissions: &mut Omissions,
+    out: Output,
 ) -> Vec<Entry> {
     entries.retain(|entry| {
         let why = match entry.kind() {
-            StateKind::Lock | StateKind::Unspecified => "that must be acquired again",
-            StateKind::Key if is_due(entry) => "whose time to live is over",
+            // The holder of a lock has lost it with the room.
+            StateKind::Lock | StateKind::Unspecified => return false,
+            StateKind::Key if is_due(entry) => return false,
             _ if entry.value().is_err() => "that this device cannot decrypt",
             // Putting such a schedule would resume it in the caller's name.
             StateKind::Schedule if entry.suspended().is_some() => "that had been suspended",
@@ -48,7 +81,7 @@ pub fn select_entries_to_copy(
             .when()
             .is_some_and(|when| matches!(when.timetable().times, Some(Times::EveryMs(_) | Times::Calendar(_))))
         {
-            omissions.skipped_schedules.push(entry.name.clone());
+            out.notify(format!("note: schedule {} skips its occurrences since the backup", entry.name));
         }
     }
     entries
@@ -56,7 +89,14 @@ pub fn select_entries_to_copy(
 
 /// Returns the names of the saved schedules that were written by a device that is no longer valid: it was revoked since
 /// the backup, or its user's key was replaced.
-pub async fn schedules_of_revoked_devices(client: &Client, saved: &[StateEntry]) -> Result<BTreeSet<String>> {
+pub async fn schedules_of_revoked_devices(
+    client: &Client,
+    wanted: &[Entry],
+    saved: &[StateEntry],
+) -> Result<BTreeSet<String>> {
+    if wanted.is_empty() {
+        return Ok(BTreeSet::new());
+    }
     let mut by_author = BTreeMap::<&str, Vec<&StateEntry>>::new();
     for schedule in saved.iter().filter(|entry| entry.kind() == StateKind::Schedule) {
         by_author.entry(&schedule.user).or_default().push(schedule);
