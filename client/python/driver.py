@@ -243,8 +243,12 @@ class Driver:
         room = await self.room(request)
         body = b64decode(request["body"])
         ttl = seconds(request, "ttl_ms")
-        ack = await room.publish(body, headers=request.get("headers"), ttl=ttl, **identity(request))
-        return asdict(ack)
+        delay = seconds(request, "after_ms")
+        at = EPOCH + request["at_ms"] * MILLISECOND if "at_ms" in request else None
+        ack = await room.publish(body, headers=request.get("headers"), ttl=ttl, delay=delay, at=at, **identity(request))
+        fields = asdict(ack)
+        due = fields.pop("due")
+        return fields | {"due_ms": due and (due - EPOCH) // MILLISECOND}
 
     async def do_reply(self, request: Fields) -> Fields:
         job = self.questions[request["to"]]

@@ -267,7 +267,12 @@ func (d *driver) inRoom(ctx context.Context, room *unibus.Room, q request) (obje
 	case "publish":
 		var content unibus.Comparison
 		ack, err := room.Publish(ctx, q.Body, append(publishOptions(q), unibus.Verdict(&content))...)
-		return withVerdict(object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}, content), err
+		answer := object{"sequence": ack.Sequence, "duplicate": ack.Duplicate}
+		if ack.Schedule != "" {
+			answer["schedule"] = ack.Schedule
+			answer["due_ms"] = ack.Due.UnixMilli()
+		}
+		return withVerdict(answer, content), err
 	case "publish_many":
 		begun := time.Now()
 		err := publishMany(ctx, room, q)
@@ -322,6 +327,12 @@ func publishOptions(q request) (options []unibus.PublishOption) {
 	}
 	if q.TTL != nil {
 		options = append(options, unibus.TTL(q.TTL.duration()))
+	}
+	if q.In != nil {
+		options = append(options, unibus.Delay(q.In.duration()))
+	}
+	if q.At != nil {
+		options = append(options, unibus.DelayUntil(time.UnixMilli(*q.At)))
 	}
 	return options
 }

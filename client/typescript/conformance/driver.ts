@@ -308,10 +308,12 @@ async function performInRoom(room: Room, request: Request, signal: AbortSignal, 
     case "remove_member":
       return room.removeMember(request.user, { signal });
     case "publish": {
-      const { message_id: id, keep_first: keepFirst, headers, ttl_ms: ttl } = request;
-      const options = { id, keepFirst, headers, ttl, signal };
-      const { sequence, duplicate, content } = await room.publish(Buffer.from(request.body, "base64"), options);
-      return { sequence, duplicate, content };
+      const { message_id: id, keep_first: keepFirst, headers, ttl_ms: ttl, after_ms: delay, at_ms } = request;
+      const at = at_ms === undefined ? at_ms : new Date(at_ms);
+      const options = { id, keepFirst, headers, ttl, delay, at, signal };
+      const ack = await room.publish(Buffer.from(request.body, "base64"), options);
+      const { sequence, duplicate, content, schedule } = ack;
+      return { sequence, duplicate, content, schedule, due_ms: ack.due?.getTime() };
     }
     case "publish_many":
       return publishMany(room, request, signal);
