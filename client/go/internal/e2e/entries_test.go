@@ -56,7 +56,7 @@ func (w *world) seals(keys *Keys) *Entries {
 // entry returns an entry with the name "name" and the body "body" as a node shows it.
 func (w *world) entry(author *Keys, kind v1.StateKind, terms *v1.StateTerms) *v1.StateEntry {
 	seals := w.seals(author)
-	if err := seals.Renew(w.Context(), Sealed{}); err != nil {
+	if err := seals.Renew(w.Context(), Sealed{Content: &v1.StateContent{Terms: terms}}); err != nil {
 		w.Fatal(err)
 	}
 	content := must(seals.Seal(w.Context(), kind, "name", terms, []byte("body"))).Content
@@ -225,4 +225,17 @@ func TestTheScheduleOfAFormerMemberNoLongerFires(t *testing.T) {
 		w.fires(reader, fire(schedule, 19, due-hourMs), "")
 		w.fires(reader, fire(schedule, 21, due), GhostSender)
 	})
+}
+
+func TestDelayedMessagesHaveThePeriodsThatRustGivesThem(t *testing.T) {
+	const hourMs = 3_600_000
+	for expected, times := range map[uint64]*v1.Timetable{
+		500_026 * hourMs:          {Times: &v1.Timetable_AfterMs{AfterMs: 25 * hourMs}},
+		500_000*hourMs + hourMs/2: {Times: &v1.Timetable_AtMs{AtMs: 1}},
+		0:                         {Times: &v1.Timetable_EveryMs{EveryMs: hourMs}},
+	} {
+		if found := delayPeriod(&v1.StateTerms{Timetable: times, SignedMs: 500_000 * hourMs}); found != expected {
+			t.Errorf("%v: found the period %d, expected %d", times, found, expected)
+		}
+	}
 }
