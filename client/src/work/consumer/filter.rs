@@ -52,8 +52,7 @@ impl ConsumerUpdate {
     }
 
     /// Sets whether the consumer also extends to work queues outside its filter, when its user becomes a member or an
-    /// admin of one. In such a room, the consumer begins at the start of that membership. Clusters below feature level
-    /// 13 ignore this.
+    /// admin of one. In such a room, the consumer begins with the waiting jobs.
     pub fn joins_queues(mut self, joins: bool) -> Self {
         self.change.joins_queues = Some(joins);
         self

@@ -244,10 +244,7 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
         // Moving backwards undoes an earlier skip.
         row.skipped_to = row.skipped_to.min(next_sequence);
         set_aside::truncate_ranges(&mut row.set_aside, next_sequence);
-        set_aside::truncate_ranges(&mut row.reopened, next_sequence);
-        if put.clears {
-            set_aside::give_up_range(step, (id.room, &room), &mut row, 0..next_sequence, put.keeps_skipped);
-        }
+        set_aside::truncate_ranges(&mut row.reopened, if put.clears { 0 } else { next_sequence });
         let keeps_skipped = put.keeps_skipped && !mutants::is(mutants::READER_DELETES_JOBS);
         let skipped = if keeps_skipped { first..next_sequence } else { 0..0 };
         work_queue::record_skipped_entries(step.rows, (id.room, &room), &mut row, skipped);

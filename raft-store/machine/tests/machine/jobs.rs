@@ -390,14 +390,17 @@ fn only_times_without_a_member_and_without_shared_history_are_set_aside() {
         queue.set_policy(RoomPolicy { encrypt: true, share_history, ..Default::default() });
     }
     queue.log.add_member(&queue.alice, ROOM, &bob, RoomRole::Member);
-    queue.log.answer(crate::consumers::put("bob", "work", ConsumerSettings::default()));
+    queue.log.answer(crate::consumers::put("bob", "late", ConsumerSettings::default()));
 
     let all = [Settlement { count: 9, ..Default::default() }];
-    let times = |owner| {
-        queue.log.machine.times_to_set_aside(room_id(ROOM), (owner, &"work".parse().unwrap()), &bob.handle, &all)
+    let times = |owner, name: &str| {
+        queue.log.machine.times_to_set_aside(room_id(ROOM), (owner, &name.parse().unwrap()), &bob.handle, &all)
     };
-    assert_eq!(times(&bob.handle).unwrap(), [SequenceRange { start: 1, end: 2 }, SequenceRange { start: 3, end: 4 }]);
-    assert_eq!(times(&queue.alice.handle).unwrap(), []);
+    assert_eq!(
+        times(&bob.handle, "late").unwrap(),
+        [SequenceRange { start: 1, end: 2 }, SequenceRange { start: 3, end: 4 }]
+    );
+    assert_eq!(times(&queue.alice.handle, "work").unwrap(), []);
 }
 
 #[test]
