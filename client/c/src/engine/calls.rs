@@ -73,7 +73,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         Call::Room { room } => describe_room(&bus?.room(&room).await?),
         Call::EnsureRoom { room, encrypted, stored, signed, share_history, private, retention, work_queue } => {
             let retention = retention.map(Into::into);
-            let named = unibus_client::internal::NamedSwitches { persist: stored, sign: signed, share_history };
+            let named = internal::NamedSwitches { persist: stored, sign: signed, share_history };
             let policy = RoomPolicy {
                 encrypt: encrypted,
                 persist: stored.unwrap_or(true),
