@@ -26,7 +26,7 @@ func hashFile(name string, headers []*v1.Header, sum []byte) contentHash {
 
 func hashFields(fields []string, headers []*v1.Header, body []byte) contentHash {
 	for _, header := range headers {
-		if !isTraceHeader(header) && header.Name != e2e.UnverifiedHeader {
+		if !isTraceHeader(header) && header.Name != e2e.UnverifiedHeader && !e2e.IsRestoredHeader(header) {
 			fields = append(fields, header.Name, header.Value)
 		}
 	}

@@ -1,6 +1,7 @@
 package unibus
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -32,8 +33,10 @@ type Message struct {
 	// Sequence is 0 in an ephemeral room.
 	Sequence uint64
 	Time     time.Time
-	User     string
-	Headers  []Header
+	// User is the sender. In a room that was brought back from a backup, the admin in the header unibus-restored-by
+	// vouches for it.
+	User    string
+	Headers []Header
 	// File is set if the message names a file, which [Message.Content] and [Room.GetFile] download.
 	File *File
 	// Deliveries counts how often a worker was given the message, including this time.
@@ -165,6 +168,7 @@ func (b *Bus) receive(
 		return nil, err
 	}
 
+	m.User = cmp.Or(opened.Sender, m.User)
 	m.body = opened.Body
 	m.unreadable = opened.Unreadable
 	for _, header := range opened.Headers {

@@ -58,7 +58,8 @@ func dropProtocolHeaders(headers []*v1.Header) []*v1.Header {
 	// Outside a request, unibus-to names the addressee of a chat message.
 	isRequest := slices.ContainsFunc(headers, isNamed(requestHeader))
 	return slices.DeleteFunc(headers, func(header *v1.Header) bool {
-		return slices.Contains(protocolHeaders, header.Name) || isRequest && header.Name == toHeader
+		return slices.Contains(protocolHeaders, header.Name) || e2e.IsRestoredHeader(header) ||
+			isRequest && header.Name == toHeader
 	})
 }
 

@@ -66,6 +66,8 @@ func (e Entry) place() uint64 {
 
 // Opened is the content of a message, or the reason why it cannot be read.
 type Opened struct {
+	// Sender is the original sender of a message that was restored from a backup, and otherwise empty.
+	Sender     string
 	Headers    []*v1.Header
 	Body       []byte
 	Unreadable *fault.Error
@@ -268,6 +270,9 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 	}
 	if refusal != "" && opened.Unreadable == nil {
 		opened.Unreadable = r.refuse(e, refusal)
+	}
+	if e.Message.GetOriginal().GetRestoresSender() && opened.Unreadable == nil && err == nil {
+		room.restoreSender(e, &opened)
 	}
 	return opened, err
 }
