@@ -143,6 +143,10 @@ fn a_purge_deletes_the_oldest_messages_for_everybody() {
         let unset = PurgeRoomRequest { room: Some(by_subject("ops.dpkg")), before: None };
         assert_eq!(alice.service.purge_room(&alice.caller, unset).await.expect_err("unset").code, ErrorCode::Invalid);
 
+        let future = purge(purge_room_request::Before::TimeMs(third.time_ms + 60_000));
+        let refusal = alice.service.purge_room(&alice.caller, future).await.expect_err("a future time");
+        assert!(refusal.code == ErrorCode::Invalid && refusal.message.contains("`latest`"), "{refusal}");
+
         let purged = alice.service.purge_room(&alice.caller, sequence(3)).await.unwrap().room.unwrap();
         assert_eq!((purged.floor, purged.head), (3, 5));
         let by_time = purge(purge_room_request::Before::TimeMs(third.time_ms));

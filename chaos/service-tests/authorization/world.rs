@@ -298,6 +298,10 @@ impl World {
                 let before = Some(purge_room_request::Before::Sequence(0));
                 PurgeRoomRequest { room, before }.encode_to_vec()
             }
+            "PreviewDeletion" => {
+                let change = Some(preview_deletion_request::Change::BeforeSequence(0));
+                PreviewDeletionRequest { room, change }.encode_to_vec()
+            }
             // The room's creation, which is no message.
             "EraseMessage" => EraseMessageRequest { room, sequence: 0 }.encode_to_vec(),
             "BeginWipe" => BeginWipeRequest { room }.encode_to_vec(),
