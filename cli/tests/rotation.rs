@@ -210,7 +210,7 @@ fn a_rotation_is_not_finished_before_its_secret_is_saved() {
     dev.ok(&with("billing", "whoami"));
 
     dev.ok("unibusctl service rotate billing --finish --out -");
-    let said = dev.fails(&with("billing", "whoami"), &[1]);
+    let said = dev.fails(&with("billing", "whoami"), &[4]);
     assert!(said.contains("service rotate billing") && !said.contains("reinstate"), "{said}");
     assert!(dev.fails("unibusctl service rotate billing", &[0]).contains("had stopped working"));
 }

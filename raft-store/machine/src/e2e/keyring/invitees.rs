@@ -216,7 +216,7 @@ impl Machine {
     /// Returns whether a user who joined by invitation at the sequence `since` may have the invitation's wraps of a
     /// keyring. Call it only on a shard.
     pub fn is_due_to_invitee(&self, room: (RoomId, &RoomRow), keyring: [u8; 32], since: u64) -> bool {
-        is_due(self.rows(), room, keyring, since)
+        shares_waiting_jobs(room.1) || is_due(self.rows(), room, keyring, since)
     }
 
     /// Returns whether the author of an invitation has stopped being an admin of the room since making it, even
