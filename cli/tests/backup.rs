@@ -83,10 +83,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     assert_eq!(dev.read("old.short"), numbers(91, 100));
     assert_eq!(dev.read("old.secret"), numbers(1, 30));
     let policies = dev.ok("unibusctl room list 'old.>' | cut -f1,7");
-    assert_eq!(
-        policies,
-        "old.plain\tplaintext,stored\nold.secret\tencrypted,stored,history shared\nold.short\tplaintext,stored\n"
-    );
+    assert_eq!(policies, "old.plain\tplaintext,stored\nold.secret\tencrypted,stored\nold.short\tplaintext,stored\n");
     let first = dev.ok("unibusctl sub old.short --from earliest --count 1 --json");
     for header in ["c.short/91", "admin"] {
         assert!(first.contains(&format!("\"{header}\"")), "{first}");
@@ -103,7 +100,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     );
     refused(
         "unibusctl backup extract kept c.short --as old.plain",
-        "old.plain, which already exists: found other messages",
+        "restore room old.plain: found a copy from another backup",
     );
     refused("unibusctl backup extract kept c.short --as old.secret", "a room with another policy");
     refused("unibusctl backup extract kept c.short --at yesterday --as old.gone", "found no backup of that name");
@@ -127,7 +124,7 @@ fn one_room_comes_back_alone(kept: &Path, dev: &Dev) {
     files_come_back_with_their_room(dev);
 }
 
-/// A file has other places in the new room, also when a later backup of the room continues there.
+/// A file has other places in the new room, also for a second message that names it.
 fn files_come_back_with_their_room(dev: &Dev) {
     dev.ok("seq 1 200000 > numbers.txt");
     for (room, policy) in [("f.plain", "--plaintext"), ("f.secret", "")] {
@@ -135,15 +132,11 @@ fn files_come_back_with_their_room(dev: &Dev) {
             "unibusctl room create {room} {policy} && unibusctl pub {room} 1 && unibusctl pub {room} 2 --ttl 1h"
         ));
         let id = dev.ok(&format!("unibusctl blob put {room} numbers.txt"));
-        let (id, new) = (id.trim(), format!("old.{room}"));
-        let extract = || dev.ok(&format!("unibusctl backup create f && unibusctl backup extract f {room} --as {new}"));
-        assert!(extract().ends_with(&format!("2 messages of {room} stored now, 0 known already\n")));
-        dev.ok(&format!("unibusctl room member add {new} bob --role reader"));
-        let sequence = id.rsplit('/').next().unwrap().parse().unwrap();
+        let new = format!("old.{room}");
+        let sequence = id.trim().rsplit('/').next().unwrap().parse().unwrap();
         tokio::runtime::Runtime::new().unwrap().block_on(name_again(dev, room, sequence));
-        assert!(extract().ends_with(&format!("1 message of {room} stored now, 2 known already\n")));
-        let said = dev.fails(&format!("unibusctl backup extract f {room} --as {new}"), &[0]);
-        assert!(said.contains("left out 1 message with a time to live"), "{said}");
+        let said = dev.ok(&format!("unibusctl backup create f && unibusctl backup extract f {room} --as {new}"));
+        assert!(said.ends_with(&format!("4 messages of {room} stored now, 0 known already\n")), "{said}");
         let named = dev.ok(&format!(
             "unibusctl sub {new} --from earliest --until-end --json | grep unibus-type | grep -o '\"sequence\":[0-9]*'"
         ));
@@ -589,15 +582,15 @@ fn a_removed_encrypted_room_comes_back_for_its_members_and_omissions_are_counted
 
     let said = dev.fails(&format!("{bob} backup extract saved team --as bobs"), &[4]);
     assert!(said.contains("found 1 message that cannot be read") && said.contains("--skip-unreadable"), "{said}");
-    let said = dev.fails(&format!("{bob} backup extract saved team --as bobs --skip-unreadable"), &[0]);
+    let said = dev.fails(&format!("{bob} backup extract saved team --as bobs --skip-unreadable"), &[3]);
     assert!(said.contains("left out 1 message that this device cannot decrypt"), "{said}");
     assert_eq!(dev.ok(&format!("{bob} sub bobs --from earliest --until-end --lines")), "late\n");
 
     for _ in 0..2 {
-        let said = dev.fails("unibusctl backup extract saved team --as team --with-members", &[0]);
+        let said = dev.fails("unibusctl backup extract saved team --as team", &[3]);
         assert!(said.contains("left out 1 member") && said.contains("carol"), "{said}");
     }
-    assert_eq!(dev.ok(&format!("{bob} sub team --from earliest --until-end --lines")), "early\nlate\n");
+    assert_eq!(dev.ok(&format!("{bob} sub team --from earliest --until-end --lines || true")), "late\n");
 }
 
 #[test]
@@ -635,6 +628,90 @@ fn an_extract_finds_the_keys_that_the_backup_lacks() {
 }
 
 #[test]
+fn a_room_comes_back_with_its_settings_senders_ids_and_times_to_live() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new api --new-room first");
+    let api = |command: &str| dev.ok(&format!("UNIBUS_CREDENTIALS_FILE=api.credentials unibusctl {command}"));
+    let rooms = [
+        ("sealed", "--retain-age 30d --retain-bytes 1MiB"),
+        ("queue", "--retain work --retain-messages 9"),
+        ("signed", "--plaintext --signed"),
+        ("plain", "--plaintext"),
+    ];
+    for (room, settings) in rooms {
+        dev.ok(&format!("unibusctl room create {room} {settings} && unibusctl room member add {room} api"));
+        api(&format!("pub {room} gone --ttl 1ms"));
+        api(&format!("pub {room} order --id 17"));
+        api(&format!("pub {room} answer --ttl 7d --header unibus-reply-to=3"));
+    }
+    dev.ok("unibusctl backup create saved");
+
+    for (room, _) in rooms {
+        let settings = format!("unibusctl room list {room} | cut -f7");
+        let before = dev.ok(&settings);
+        dev.ok(&format!("unibusctl room remove {room} --yes && unibusctl backup extract saved {room} --as {room}"));
+
+        assert_eq!(dev.ok(&settings), before);
+        api(&format!("pub {room} order --id 17"));
+        api(&format!("pub {room} new"));
+        let read = api(&format!("sub {room} --from earliest --until-end | grep -v '\t[*] ' | cut -f4,5"));
+        assert_eq!(read, "api (restored by admin)\torder\napi (restored by admin)\tanswer\napi\tnew\n", "{room}");
+        let json = api(&format!("sub {room} --from earliest --until-end --json | grep unibus-reply-to"));
+        assert!(json.contains("\"2\""), "the reply names the new sequence: {json}");
+    }
+}
+
+#[test]
+fn a_restored_message_expires_at_its_original_time() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create offers && unibusctl pub offers kept && unibusctl pub offers brief --ttl 15s");
+    dev.ok("unibusctl backup create saved && unibusctl room remove offers --yes");
+
+    dev.ok("unibusctl backup extract saved offers --as offers");
+
+    let read = "unibusctl sub offers --from earliest --until-end --lines";
+    assert_eq!(dev.ok(read), "kept\nbrief\n");
+    dev.ok(&format!("timeout 60 sh -c 'while {read} | grep -q brief; do sleep 1; done'"));
+    assert_eq!(dev.ok(read), "kept\n");
+}
+
+#[test]
+fn each_member_of_a_restored_room_reads_what_they_read_before() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create other && unibusctl room create hr");
+    for name in ["bob", "carol", "dave", "erin"] {
+        dev.ok(&format!("unibusctl service new {name} --room other"));
+    }
+    let steps = [
+        "pub hr 1",
+        "room member add hr bob",
+        "pub hr 2",
+        "room member remove hr bob --yes",
+        "pub hr 3",
+        "room update hr --share-history true --yes",
+        "pub hr 4",
+        "room member add hr bob",
+        "room member add hr carol",
+        "room member add hr dave",
+        "room member add hr erin",
+        "room member share hr erin --all-history --yes",
+        "pub hr 5",
+        "backup create saved",
+        "room member remove hr dave --yes",
+        "room remove hr --yes",
+    ];
+    steps.iter().for_each(|step| drop(dev.ok(&format!("unibusctl {step}"))));
+
+    let said = dev.fails("unibusctl backup extract saved hr --as hr", &[3]);
+
+    assert!(said.contains("1 member from the earlier history that an admin had shared by hand: erin"), "{said}");
+    assert!(said.contains("stay removed: dave"), "{said}");
+    let read = "unibusctl sub hr --from earliest --until-end --raw || true";
+    let reads = |name| dev.ok(&format!("UNIBUS_CREDENTIALS_FILE={name}.credentials {read}"));
+    assert_eq!(["bob", "carol", "dave", "erin"].map(reads), ["245", "45", "", "45"]);
+}
+
+#[test]
 fn a_whole_room_comes_back_for_a_service_that_pins_it() {
     for has_root in [false, true] {
         let dev = Dev::single();
@@ -656,16 +733,16 @@ fn a_whole_room_comes_back_for_a_service_that_pins_it() {
         assert!(dev.fails(extract, &[1]).contains("found the original room"));
         dev.ok("unibusctl room remove shop.jobs --yes");
 
-        let said = dev.fails(extract, &[0]);
+        let said = dev.fails(extract, &[3]);
 
+        assert!(said.contains("left out 1 author of a schedule"), "{said}");
         assert!(said.contains("1 key, 1 schedule and 1 consumer restored now"), "{said}");
         assert_eq!([due, members].map(|command| dev.ok(command)), before);
         assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db1\n");
         assert_eq!(web("consume 'shop.>' charge --until-empty --lines; test $? = 3"), "4\n");
 
         web("kv put shop.jobs HOST db2");
-        let said = dev.fails(extract, &[0]);
-        assert!(said.contains("0 consumers restored now, 3 there already"), "{said}");
+        assert!(dev.fails(extract, &[3]).contains("an earlier run has completed shop.jobs"));
         assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db2\n");
         web("consumer retry shop.jobs charge");
         assert_eq!(web("consume 'shop.>' charge --until-empty --lines"), "2\n", "the dead letter, and nothing else");
@@ -697,7 +774,7 @@ fn a_rehearsed_restore_leaves_the_key_store_of_the_live_cluster_alone() {
 }
 
 #[test]
-fn an_extract_counts_message_ids_and_revives_no_schedule_of_a_revoked_secret() {
+fn an_extract_revives_no_schedule_of_a_revoked_secret() {
     let dev = Dev::single();
     dev.ok("unibusctl room create jobs && unibusctl pub jobs once --id 1");
     for name in ["leaked", "rekeyed", "retired"] {
@@ -709,10 +786,9 @@ fn an_extract_counts_message_ids_and_revives_no_schedule_of_a_revoked_secret() {
     dev.ok("unibusctl service rotate rekeyed --keeper next.keeper --yes");
     dev.ok("unibusctl service rotate retired && unibusctl service rotate retired --finish");
 
-    let said = dev.fails("unibusctl backup extract saved jobs --as copy", &[0]);
+    let said = dev.fails("unibusctl backup extract saved jobs --as copy", &[3]);
 
     assert!(said.contains("left out 2 schedules whose author has lost access: leaked, rekeyed"), "{said}");
-    assert!(said.contains("left out 1 message id "), "{said}");
     assert_eq!(dev.ok("unibusctl schedule list copy | cut -f1"), "retired\n");
 }
 

@@ -309,8 +309,9 @@ fn schedules_and_their_files() {
     a_delayed_message_arrives_unless_it_is_cancelled(&dev);
     an_export_keeps_encrypted_bodies_to_itself(&dev);
     a_suspension_is_visible_and_stays(&dev);
-    an_extract_counts_the_state_that_it_leaves_out(&dev);
+    dev.ok("unibusctl kv put jobs k v; unibusctl backup create saved");
     forward_secrecy_waits_until_no_values_are_left(&dev);
+    an_extract_counts_the_state_that_it_leaves_out(&dev);
 }
 
 fn bad_times_change_nothing(dev: &Dev) {
@@ -404,10 +405,13 @@ fn forward_secrecy_waits_until_no_values_are_left(dev: &Dev) {
 }
 
 fn an_extract_counts_the_state_that_it_leaves_out(dev: &Dev) {
-    dev.ok("unibusctl kv put jobs k v; unibusctl backup create saved");
-    let said = dev.ok("unibusctl backup extract saved jobs --as copy --messages-only 2>&1");
-    assert!(said.contains("left out 1 key because") && said.contains("left out 2 schedules because"), "{said}");
+    let said = dev.ok("unibusctl backup extract saved jobs --as copy --messages-only && unibusctl kv list copy");
+    assert_eq!(said, "copy: 1 message of jobs stored now, 0 known already\n");
     assert_eq!(dev.read("copy"), "soon");
+
+    dev.ok("unibusctl room remove jobs --yes");
+    let said = dev.fails("unibusctl backup extract saved jobs --as jobs --messages-only", &[3]);
+    assert!(said.contains("left out 1 key because") && said.contains("left out 2 schedules because"), "{said}");
 }
 
 #[test]

@@ -224,9 +224,10 @@ fn a_service_learns_only_of_its_own_rooms() {
 }
 
 #[test]
-fn an_extract_keeps_the_kind_of_keys_and_is_readable_for_its_new_members() {
+fn an_extract_keeps_the_kind_of_keys_and_the_shared_history() {
     let node = Node::start();
-    node.ok("room create team.old && u pub team.old kept && u room create team.fs --forward-secret && u pub team.fs x");
+    node.ok("room create team.old --share-history && u pub team.old kept");
+    node.ok("room create team.fs --forward-secret && u pub team.fs x");
     node.ok("backup create saved && u service new notes");
 
     node.ok("backup extract saved team.old --as team.notes && u backup extract saved team.fs --as team.fs2");

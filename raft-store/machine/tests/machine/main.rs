@@ -9,6 +9,7 @@ mod batch;
 mod certificates;
 mod check;
 mod consumers;
+mod copies;
 mod dead_letters;
 mod deletion;
 mod doubt;
