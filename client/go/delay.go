@@ -83,7 +83,7 @@ func (r *Room) submitDelayed(ctx context.Context, p *Pending, o publishOptions) 
 // comes from the id, so that a repeat finds the waiting message even after the room has forgotten that id.
 func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error) {
 	d := &delayedMessage{write: write{kind: scheduleKind, body: body, times: o.due.times}, keepsFirst: o.keepsFirst}
-	d.headers = slices.DeleteFunc(o.headers, func(header *v1.Header) bool {
+	d.headers = slices.DeleteFunc(slices.Clone(o.headers), func(header *v1.Header) bool {
 		return slices.Contains(firingHeaders, header.Name)
 	})
 	if err := timetable.Check(d.times); err != nil {
