@@ -240,7 +240,7 @@ fn a_consumer_over_a_filter_is_removed_only_when_told_and_takes_nothing_listed_w
         ("consumers.'other.>'.w.key = 'user'", "", 3, "for other.a in the cluster"),
         ("consumers.'new.>'.w.deliveries_max = 1001", "", 2, "expected 1 to 1000"),
         ("consumers.'new..>'.w = {}", "", 2, "consumers.\"new..>\""),
-        ("consumers.'other.>'.x = {}\nrooms.'other.a'.consumers.x.from_earliest = true", "", 2, "move the setting"),
+        ("consumers.'other.>'.x = {}\nrooms.'other.a'.consumers.x.from_earliest = false", "", 2, "move the setting"),
     ] {
         let said = rehearse_and_apply(&node, text, flags);
         assert!(said.code == Some(code) && said.err.contains(words), "{text}: {said:?}");

@@ -42,14 +42,13 @@ fn a_successor_gets_rooms_schedules_and_waiting_jobs() {
 }
 
 #[test]
-fn a_consumer_does_not_replace_one_of_the_successor() {
+fn a_successor_who_has_put_the_consumer_already_inherits_it() {
     let node = node_with(&["bob"]);
     node.ok("room create jobs && u room member add jobs bob && u --profile bob consumer put 'jobs' work");
     node.ok("pub jobs waiting && u consumer put jobs work");
 
-    refused(&node, "user hand-over bob --to alice", "both bob and alice have a consumer work");
+    assert_eq!(node.ok("user hand-over bob --to alice"), "consumer\tjobs\twork\n");
 
-    node.ok("consumer remove jobs work --yes && u user hand-over bob --to alice");
     assert_eq!(node.ok("consume jobs work --count 1 --lines"), "waiting\n");
 }
 

@@ -9,6 +9,25 @@ use crate::gate::http::Gate;
 use crate::node::{Node, read_until, until};
 
 #[test]
+fn a_token_reaches_a_services_consumer_only_if_it_is_shared_with_the_gate() {
+    let node = Node::start();
+    node.ok("room create ops.jobs && u service new billing --room ops.jobs && u pub ops.jobs job");
+    node.ok(
+        "consumer list ops.jobs && UNIBUS_CREDENTIALS=$(cat billing.credentials) unibusctl consumer put ops.jobs w",
+    );
+    // The gate's user is the admin of the room.
+    let gate = Gate::start(&node, "");
+    let consumer = "/rooms/ops.jobs/consumers/w";
+    assert_eq!(gate.send("PUT", consumer, &[], b"").code(403), "FORBIDDEN");
+    assert_eq!(gate.post(&format!("{consumer}/fetch"), "").code(403), "FORBIDDEN");
+
+    node.ok("consumer put ops.jobs w --share alice");
+
+    assert_eq!(gate.send("PUT", &format!("{consumer}?from=3"), &[], b"").json(200)["created"], false);
+    assert_eq!(gate.post(&format!("{consumer}/fetch?wait=30s"), "").json(200)["messages"][0]["text"], "job");
+}
+
+#[test]
 fn workers_questions_and_files() {
     let node = Node::start();
     node.ok("room create ops.jobs --plaintext");

@@ -24,7 +24,7 @@ fn workers_of_a_filter_take_turns_between_rooms_and_settle_in_each() {
     publish(&node, "jobs.b", "b1 b2");
     publish(&node, "jobs.c", "c1");
     let said = node.shell("u consume 'jobs.>' w --until-empty");
-    assert!(said.code == Some(1) && said.err.contains("has no consumer with that name"), "{}", said.err);
+    assert!(said.code == Some(1) && said.err.contains("no room that matches jobs.> has a consumer"), "{}", said.err);
     assert!(said.err.contains("consumer put 'jobs.>' w"), "{}", said.err);
     let put = node.ok("consumer put 'jobs.>' w --from earliest --ack-wait 1h --retry 1h");
     assert_eq!(put.lines().count(), 3, "{put}");

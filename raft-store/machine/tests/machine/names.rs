@@ -4,7 +4,7 @@ use unibus_machine::level::QUEUE_NAMES_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::log::filter_change::Kind;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{ConsumerFetch, ConsumerRemove, ConsumerRestore, FeatureLevel, FilterChange};
+use unibus_proto::log::{ConsumerFetch, ConsumerHandOver, ConsumerRemove, ConsumerRestore, FeatureLevel, FilterChange};
 use unibus_proto::v1::restore_consumer_request::Step;
 use unibus_proto::v1::{ConsumerChange, ConsumerSettings, RoomRole, SavedConsumer};
 
@@ -69,6 +69,12 @@ fn twins_of_an_earlier_level_stay_separate() {
     assert_eq!(meant_by(&log, "alice"), ["alice"]);
     assert_eq!(meant_by(&log, "bob"), ["bob"]);
     assert_eq!(meant_by(&log, "carol"), ["alice", "bob"]);
+
+    let hand_over =
+        ConsumerHandOver { consumer: which("bob", "work"), successor: "alice".into(), actor: "alice".into() };
+    assert!(
+        log.refused(Command::ConsumerHandOver(hand_over)).message.contains("both bob and alice have a consumer work")
+    );
 }
 
 #[test]

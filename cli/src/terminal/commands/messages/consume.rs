@@ -92,7 +92,7 @@ pub async fn run(args: &ConsumeArgs, global: &Global, out: Output) -> Result<()>
     };
     out.hint(work.tally.lock().summary());
     let end = end.map_err(|failure| match failure.code == ErrorCode::ConsumerNotFound.as_str() {
-        true => failure.remedy(format!("unibusctl consumer put '{}' {} --from earliest", args.rooms, args.name)),
+        true => failure.remedy(format!("unibusctl consumer put '{}' {}", args.rooms, args.name)),
         false => failure,
     });
     match end.map_err(|failure| failure.during(format!("consume {} of {}", args.name, args.rooms)))? {
