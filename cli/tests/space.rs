@@ -51,6 +51,14 @@ fn a_work_queue_at_its_limit_makes_publishers_wait_and_deletes_nothing() {
         assert_eq!(worked, dev.ok("seq 45"));
     }
 
+    // A schedule cannot wait, and a file waits before its first part.
+    dev.ok("seq 10 | unibusctl pub counted --lines && unibusctl schedule put counted late 11 --in 1s");
+    until("the schedule has fired into the full queue", || dev.read("counted").lines().count() == 11);
+    assert!(dev.ok("unibusctl status 2>&1").contains("work queue counted has reached its limit"));
+    let said = dev.fails("echo small | unibusctl --timeout 5s blob put counted - --name small", &[1, 5]);
+    assert!(said.contains("--retain-messages"), "{said}");
+    assert_eq!(dev.ok("unibusctl consume counted work --count 11 --lines"), dev.ok("seq 11"));
+
     dev.ok("head -c 4M /dev/urandom >file && unibusctl blob put counted file");
     dev.ok("unibusctl consume counted work --count 1 --raw | cmp -n 4M - file");
 }

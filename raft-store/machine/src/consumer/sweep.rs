@@ -123,18 +123,21 @@ pub(crate) fn jobs_finished_by_all(rows: &dyn Rows, (id, room): (RoomId, &RoomRo
     kept.complement()
 }
 
-/// Counts for each consumer of a room its unfinished jobs within `range`. Consumers without any are left out.
+/// Counts for each consumer of a room its unfinished jobs within `ranges`. Consumers without any are left out.
 pub(crate) fn count_unfinished_jobs(
     rows: &dyn Rows,
     (id, room): (RoomId, &RoomRow),
-    range: Range<u64>,
+    ranges: &[Range<u64>],
 ) -> Vec<UnfinishedJobs> {
     let count_jobs = |range: Range<u64>| backlog::count_jobs_in(rows, (id, room), range);
-    let count_for = |(consumer, row): (ConsumerId, ConsumerRow)| {
+    let count_in = |consumer: &ConsumerId, row: &ConsumerRow, range: &Range<u64>| {
         let mut kept = KeptEntries::unlimited(range.start..row.next_sequence.clamp(range.start, range.end));
-        kept.add_unfinished_jobs(rows, &consumer, &row);
+        kept.add_unfinished_jobs(rows, consumer, row);
         kept.ranges.extend(row.set_aside.iter().map(|range| range.start..range.end));
-        let count = count_jobs(range.clone()) - kept.complement().into_iter().map(count_jobs).sum::<u64>();
+        count_jobs(range.clone()) - kept.complement().into_iter().map(count_jobs).sum::<u64>()
+    };
+    let count_for = |(consumer, row): (ConsumerId, ConsumerRow)| {
+        let count = ranges.iter().map(|range| count_in(&consumer, &row, range)).sum();
         UnfinishedJobs { user: consumer.user.to_string(), consumer: consumer.name.to_string(), count }
     };
     read_room_consumers(rows, id, usize::MAX).into_iter().map(count_for).filter(|jobs| jobs.count > 0).collect()

@@ -59,12 +59,11 @@ fn count_deleted(
     floor: u64,
     later: &[Range<u64>],
 ) -> PreviewDeletionResponse {
-    let passed = room.floor..floor;
-    let ranges = [&passed].into_iter().chain(later);
-    let messages: u64 = ranges.map(|range| backlog::count_jobs_in(rows, (id, room), range.clone())).sum();
+    let ranges: Vec<_> = std::iter::once(room.floor..floor).chain(later.iter().cloned()).collect();
+    let messages: u64 = ranges.iter().map(|range| backlog::count_jobs_in(rows, (id, room), range.clone())).sum();
     PreviewDeletionResponse {
         messages: messages + files::count_files_without_message_below(rows, id, floor),
-        unfinished: sweep::count_unfinished_jobs(rows, (id, room), passed),
+        unfinished: sweep::count_unfinished_jobs(rows, (id, room), &ranges),
         before_sequence: floor,
     }
 }

@@ -370,6 +370,19 @@ fn a_file_that_was_stored_before_the_upgrade_counts_as_one_message_after_it() {
 }
 
 #[test]
+fn a_preview_counts_a_cut_file_as_an_unfinished_job() {
+    let mut log = Log::newest_shard();
+    log.apply(Person::new("alice").create(ROOM));
+    log.apply(put("alice", "work", ConsumerSettings::default()));
+    store_file(&mut log, 1, 60);
+
+    let retention = Some(RoomRetention { max_bytes: 30_000, ..Default::default() });
+    let settings = v1::RetentionSettings { retention, until_acked: false };
+    let preview = log.machine.preview_settings(room_id(ROOM), settings, 0).unwrap();
+    assert_eq!((preview.messages, preview.unfinished[0].count), (1, 1));
+}
+
+#[test]
 fn a_preview_of_a_limit_counts_the_messages_that_it_then_deletes() {
     let alice = Person::new("alice");
     for (max_messages, deleted) in [(1, 7), (2, 6), (4, 4), (5, 3), (7, 1), (8, 0), (50, 0)] {
