@@ -11,8 +11,9 @@ mod linux {
     use std::io;
     use std::net::{Ipv4Addr, UdpSocket};
     use std::num::NonZeroU64;
-    use std::os::fd::AsRawFd;
+    use std::os::fd::{AsFd, AsRawFd};
 
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
     use rustix::fs::{Advice, FallocateFlags, Mode, OFlags};
     use rustix::io::Errno;
     use rustix::process::{DumpableBehavior, set_dumpable_behavior};
@@ -22,6 +23,12 @@ mod linux {
     pub(crate) const BOOT_CLOCK: ClockId = ClockId::Boottime;
     /// Size in bytes of the field that holds a Unix socket's path (`sun_path` in unix(7)).
     pub(crate) const SUN_PATH_BYTES: usize = 108;
+
+    /// Returns true if the kernel knows that the peer of a TCP socket has closed it, even if its data is still unread.
+    pub(crate) fn has_hung_up(socket: &impl AsFd) -> bool {
+        let mut sockets = [PollFd::new(socket, PollFlags::RDHUP)];
+        poll(&mut sockets, Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    }
 
     /// Opens `file` again for writes that bypass the page cache; `None` if its file system does not allow that.
     pub(crate) fn open_direct(file: &File) -> Option<File> {
@@ -95,6 +102,10 @@ mod portable {
     pub(crate) const BOOT_CLOCK: ClockId = ClockId::Monotonic;
     pub(crate) const SUN_PATH_BYTES: usize = 104;
 
+    pub(crate) fn has_hung_up(_: &impl std::os::fd::AsFd) -> bool {
+        false
+    }
+
     pub(crate) fn open_direct(_: &File) -> Option<File> {
         None
     }
@@ -125,5 +136,29 @@ mod portable {
 
     pub(crate) fn loopback_mtu() -> Option<u32> {
         None
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{TcpListener, TcpStream};
+
+    use super::has_hung_up;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the kernel is under test")]
+    fn only_a_closed_peer_has_hung_up() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+
+        client.write_all(b"unread").unwrap();
+        server.peek(&mut [0]).unwrap();
+        assert!(!has_hung_up(&server));
+
+        drop(client);
+        server.read_to_end(&mut Vec::new()).unwrap();
+        assert!(has_hung_up(&server));
     }
 }

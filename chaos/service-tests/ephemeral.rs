@@ -1,14 +1,17 @@
 //! Ephemeral rooms: from any node to the subscribers on all nodes, at most once, only to members, under a lease.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use unibus_broker_core::service::{Caller, Failure, StreamRights};
+use unibus_broker_core::api::connection::Unwritten;
+use unibus_broker_core::service::{Caller, Failure, StreamRights, Subscription};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, NodeId, ProducerId, RequestId};
+use unibus_proto::delivery::entry_at;
+use unibus_proto::id::{GroupId, NodeId, ProducerId, RequestId, RequesterId};
 use unibus_proto::limits::{LEASE, SUBSCRIBER_QUEUE_BYTES_MAX};
-use unibus_proto::request::{DIRECT, REQUEST, Selector, TO};
+use unibus_proto::request::{DIRECT, REQUEST, Selector, TO, UNDELIVERED};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
@@ -535,5 +538,109 @@ fn a_direct_question_is_rejected_on_every_node_once_its_replier_is_gone() {
 
         let _observer = listen(&there, "rpc.upper").await;
         assert_eq!(ask(&alice, leaving).await, None, "a subscriber without a selector may be the replier");
+    });
+}
+
+const REPLIER: ProducerId = ProducerId([1; 8]);
+const REQUESTER: RequesterId = RequesterId([7; 8]);
+
+async fn subscribe_as(user: &User, room: &Room, selector: Selector) -> Subscription<SimEnv> {
+    let start = Some(StartFrom { from: Some(latest()) });
+    let selector = Some(selector.to_wire());
+    let request = SubscribeRequest { filter: room.subject.clone(), start, selector, ..SubscribeRequest::default() };
+    user.service.subscribe(&user.caller, request).await.unwrap()
+}
+
+/// Returns the names of the headers of the next ephemeral message, or `None` if none comes within a second.
+async fn next_headers(subscription: &mut Subscription<SimEnv>) -> Option<Vec<String>> {
+    let next = async {
+        loop {
+            if let Some(subscribe_response::Item::Ephemeral(batch)) = subscription.next().await.unwrap().unwrap().item {
+                return batch.into_chunks().into_iter().next().unwrap();
+            }
+        }
+    };
+    let chunk = timeout::<SimEnv, _>(Duration::from_secs(1), next).await?;
+    let delivery = Delivery::decode(chunk.slice(entry_at(&chunk, 0).unwrap())).unwrap();
+    let Some(delivery::Entry::Message(message)) = delivery.entry else { panic!("{delivery:?}") };
+    Some(message.headers.into_iter().map(|header| header.name).collect())
+}
+
+/// Publishes a direct question for [`REPLIER`], which the node must accept.
+async fn ask_directly(user: &User, room: &Room) {
+    let id = REQUESTER.request([1; 8]).to_string();
+    let headers = [(REQUEST, id.clone()), (DIRECT, id), (TO, REPLIER.to_string())];
+    let mut request = user.publish_request(room, 1, &["question"]);
+    request.messages[0].headers = headers.map(|(name, value)| Header { name: name.into(), value }).to_vec();
+    let response = user.service.publish(&user.caller, request).await.unwrap();
+    assert!(matches!(response.outcomes[0].outcome, Some(Outcome::Accepted(_))), "{response:?}");
+}
+
+#[test]
+fn an_accepted_question_is_returned_only_if_it_cannot_have_left_the_nodes() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 1).await;
+        let there = alice.at(cluster.service(3)).await;
+        let room = alice.create_with("rpc.upper", EPHEMERAL).await;
+        let mut requester = subscribe_as(&alice, &room, Selector::Requester(REQUESTER)).await;
+        let returned = Some(vec![UNDELIVERED.to_owned()]);
+
+        drop(subscribe_as(&there, &room, Selector::Replier(REPLIER)).await);
+        ask_directly(&alice, &room).await;
+        assert_eq!(next_headers(&mut requester).await, returned, "the caller's node did not know of the end");
+
+        for user in [&alice, &there] {
+            for (is_taken, is_written) in [(false, false), (true, false), (true, true)] {
+                let mut replier = subscribe_as(user, &room, Selector::Replier(REPLIER)).await;
+                let connection = Arc::<Unwritten>::default();
+                replier.return_unwritten(Arc::clone(&connection));
+                ask_directly(&alice, &room).await;
+                assert_eq!(next_headers(&mut requester).await, None, "the replier may still get it");
+
+                if is_taken {
+                    assert!(next_headers(&mut replier).await.is_some());
+                }
+                if is_written {
+                    connection.note_write();
+                }
+                drop((replier, connection));
+                assert_eq!(next_headers(&mut requester).await, returned.clone().filter(|_| !is_written));
+            }
+        }
+
+        // A replier that has moved to another node is subscribed twice for a moment.
+        let old = subscribe_as(&there, &room, Selector::Replier(REPLIER)).await;
+        let mut new = subscribe_as(&alice, &room, Selector::Replier(REPLIER)).await;
+        ask_directly(&alice, &room).await;
+        assert!(next_headers(&mut new).await.is_some());
+        drop(old);
+        assert_eq!(next_headers(&mut requester).await, None);
+    });
+}
+
+#[test]
+fn every_node_knows_whether_a_room_is_served() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 1).await;
+        let there = alice.at(cluster.service(3)).await;
+        for (subject, persist) in [("rpc.ephemeral", false), ("rpc.stored", true)] {
+            let room = alice.create_with(subject, RoomPolicy { persist, ..EPHEMERAL }).await;
+            let is_served = async |user: &User| {
+                let request = FindReplierRequest { room: Some(crate::cluster::by_subject(subject)) };
+                user.service.find_replier(&user.caller, request).await.unwrap().is_served
+            };
+            let _observer = listen(&there, subject).await;
+            let _requester = subscribe_as(&there, &room, Selector::Requester(REQUESTER)).await;
+            assert_eq!([is_served(&alice).await, is_served(&there).await], [false, false], "{subject}");
+
+            let replier = subscribe_as(&there, &room, Selector::Replier(REPLIER)).await;
+            assert_eq!([is_served(&alice).await, is_served(&there).await], [true, true], "{subject}");
+
+            drop(replier);
+            sleep::<SimEnv>(Duration::from_millis(500)).await;
+            assert_eq!([is_served(&alice).await, is_served(&there).await], [false, false], "{subject}");
+        }
     });
 }

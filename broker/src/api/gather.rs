@@ -26,6 +26,10 @@ impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
         Self { stream, buffered: Vec::new(), has_grown: false }
     }
 
+    pub fn get_ref(&self) -> &S {
+        &self.stream
+    }
+
     fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.has_grown = false;
         while !self.buffered.is_empty() {

@@ -25,6 +25,7 @@ use super::gather::CoalescingStream;
 use super::yielding::YieldingReader;
 use crate::env::limits::Limit;
 use crate::env::{descriptors, listen};
+use crate::os;
 use crate::setup::tls::ClientTls;
 
 const HEADER_LIST_BYTES_MAX: u32 = 16 << 10;
@@ -249,6 +250,16 @@ impl ClientStream {
         }
     }
 
+    /// Fails if a direct question waits and the client has gone, so that the question goes back to its requester. A
+    /// busy runtime may not have read the socket's end yet, so the kernel is asked.
+    fn begin_write(&self) -> io::Result<()> {
+        if !self.unwritten.is_empty() && os::has_hung_up(self.tls.get_ref().get_ref().0) {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        self.unwritten.note_write();
+        Ok(())
+    }
+
     /// Fails if the connection has exceeded its sign-in deadline or its lifetime. It is called on every read and write,
     /// so that a client that never reads is disconnected too.
     fn check_deadlines(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
@@ -293,7 +304,7 @@ impl AsyncWrite for ClientStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_deadlines(cx)?;
-        this.unwritten.note_write();
+        this.begin_write()?;
         Pin::new(&mut this.tls).poll_write(cx, bytes)
     }
 
@@ -304,7 +315,7 @@ impl AsyncWrite for ClientStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_deadlines(cx)?;
-        this.unwritten.note_write();
+        this.begin_write()?;
         Pin::new(&mut this.tls).poll_write_vectored(cx, parts)
     }
 

@@ -11,7 +11,7 @@ use crate::operations::Context;
 use crate::session::bus;
 
 /// Sends `question` to a replier in `room`, and returns the reply. `show` is called with each part of the reply as it
-/// arrives. A reply that reports a failure is an error. With `fail_fast`, the request does not wait for a replier to start.
+/// arrives. A reply that reports a failure is an error. With `fail_fast`, it waits for no replier to start.
 pub async fn request(
     cx: &Context,
     room: &Subject,

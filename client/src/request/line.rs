@@ -2,6 +2,7 @@
 //! hands each answer to the request that waits for it. The protocol is described in [`super::protocol`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -386,6 +387,7 @@ impl RequestTransport for RunningRequest {
         let mut state = self.channel.state.lock();
         state.counter += 1;
         let id = self.channel.requester.request(state.counter.to_be_bytes());
+        self.heard_early = None;
         if let Some((previous, _)) = self.attempt.replace((id, inbox)) {
             state.waiting.remove(&previous);
         }
@@ -398,13 +400,19 @@ impl RequestTransport for RunningRequest {
     async fn send_message(&mut self, kind: &'static str, id: RequestId, message: Message) -> Result<(), Error> {
         let is_direct = is_marked(&message.headers, DIRECT, id);
         let (_, inbox) = self.attempt.as_mut().expect("a request begins before it sends");
+        let mut sending = pin!(self.channel.publisher.send_uncounted(message.header(kind, id.to_string()), is_direct));
         let sent = tokio::select! {
             biased;
-            sent = self.channel.publisher.send_uncounted(message.header(kind, id.to_string()), is_direct) => sent,
+            sent = &mut sending => sent,
             // Only a direct question carries this id, so a response shows that a node has accepted it.
             Some(heard) = inbox.recv(), if is_direct => {
+                // A notice may be of an earlier copy, and then the node's answer decides about this one.
+                let is_notice = heard.0 == UNDELIVERED;
                 self.heard_early = Some(heard);
-                return Ok(());
+                if !is_notice {
+                    return Ok(());
+                }
+                sending.await
             }
         };
         // Only the publisher of an ephemeral room outlives a lost answer.

@@ -55,8 +55,8 @@ const ASK_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration:
 /// The first and the longest pause before an unanswered request is sent again to its replier. Each pause is twice the
 /// previous one, and the expected travel time of an answer is added.
 const QUESTION_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Time before its timeout at which a request that has no offer asks a node whether the room is served at all. It leaves
-/// the node time to answer.
+/// Time before its timeout at which a request that has no offer asks a node whether the room is served at all. It
+/// leaves the node time to answer.
 const DIAGNOSIS_LEAD: Duration = Duration::from_secs(1);
 /// Time for which a replier's offer to handle a request is valid. A requester that has not taken it by then has taken
 /// another one, or is gone.

@@ -1,5 +1,5 @@
-//! Tracks this node's subscriptions to ephemeral rooms, and tells the other nodes which rooms have subscribers here. The
-//! repliers of stored rooms are listed too, so that every node knows whether a room is served.
+//! Tracks this node's subscriptions to ephemeral rooms, and tells the other nodes which rooms have subscribers here.
+//! The repliers of stored rooms are listed too, so that every node knows whether a room is served.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

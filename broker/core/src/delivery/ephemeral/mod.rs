@@ -184,8 +184,8 @@ impl<E: Env> Ephemeral<E> {
         here.into_iter().chain(peers.map(|(&peer, _)| Route::Peer(peer))).reduce(|_, _| Route::Everywhere)
     }
 
-    /// Sends messages to the nodes with subscribers of their room; returns the number of nodes. Only direct questions may
-    /// take another route than [`Route::Everywhere`]. They then exist once, and are returned if they reach nobody.
+    /// Sends messages to the nodes with subscribers of their room; returns the number of nodes. Only direct questions
+    /// may take another route than [`Route::Everywhere`]. They then exist once, and are returned if they reach nobody.
     pub fn send(&self, burst: &Burst, route: Route) -> u32 {
         match route {
             Route::Here => self.deliver_locally(burst, true).into(),

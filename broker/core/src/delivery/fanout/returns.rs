@@ -1,7 +1,7 @@
 //! Proves that a direct question has reached nobody, so that its requester may ask another replier.
 //!
-//! A [`Returnable`] travels with the question from the mailbox to the replier's connection. If it is dropped before that
-//! connection has written anything, no byte of the question has left the node, and a notice goes to the requester.
+//! A [`Returnable`] travels with the question from the mailbox to the replier's connection. If it is dropped before
+//! that connection has written anything, no byte of the question has left the node, and the requester gets a notice.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,6 +78,11 @@ impl Unwritten {
     pub fn hold(&self, question: Arc<Returnable>) {
         let mut questions = self.0.lock();
         if questions.len() < Self::QUESTIONS_MAX { questions.push(question) } else { question.mark_delivered() }
+    }
+
+    /// Returns true if no question waits for a write.
+    pub fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 
     /// Marks all questions as delivered. The connection must call it before each write.

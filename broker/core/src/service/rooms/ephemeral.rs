@@ -90,8 +90,8 @@ impl<E: Env> Service<E> {
         Ok(replica.view(|machine| machine.refusals(room, device, messages)))
     }
 
-    /// Returns the nodes that get a message, or rejects a question that no known subscriber would receive. That question
-    /// is sent nowhere, so its requester may ask another replier even if this node's knowledge is out of date.
+    /// Returns the nodes that get a message, or rejects a question that no known subscriber would receive. That
+    /// question is sent nowhere, so its requester may ask another replier even if this node's knowledge is out of date.
     fn route_of(&self, permit: &Permit, message: &OutgoingMessage) -> Result<Route, Reject> {
         let Some((REQUEST, id)) = kind(&message.headers) else { return Ok(Route::Everywhere) };
         let Some(replier) = addressee(&message.headers) else { return Ok(Route::Everywhere) };
