@@ -30,7 +30,9 @@ pub async fn jobs_of(driver: &Driver, work: Value) -> Checked<Vec<Value>> {
 /// Checks that the drivers have logged exactly one line with all of these words.
 fn warned_once(sdk: &Sdk, words: &[&str]) -> Checked {
     let log = fs::read_to_string(sdk.log())?;
-    let count = log.lines().filter(|line| words.iter().all(|word| line.contains(word))).count();
+    // Go's AddMember has no result for the messages that stay closed, so the room's owner logs their number.
+    let of_workers = log.lines().filter(|line| !line.contains("KEYS_NOT_SHARED"));
+    let count = of_workers.filter(|line| words.iter().all(|word| line.contains(word))).count();
     same(&format!("warnings with {words:?}"), count, 1)
 }
 
