@@ -635,19 +635,19 @@ fn a_room_comes_back_with_its_settings_senders_ids_and_times_to_live() {
     let rooms = [
         ("sealed", "--retain-age 30d --retain-bytes 1MiB"),
         ("queue", "--retain work --retain-messages 9"),
-        ("signed", "--plaintext --signed"),
+        ("signed", "--plaintext --sign"),
         ("plain", "--plaintext"),
     ];
     for (room, settings) in rooms {
         dev.ok(&format!("unibusctl room create {room} {settings} && unibusctl room member add {room} api"));
         api(&format!("pub {room} gone --ttl 1ms"));
         api(&format!("pub {room} order --id 17"));
-        api(&format!("pub {room} answer --ttl 7d --header unibus-reply-to=3"));
+        api(&format!("pub {room} answer --ttl 7d --header unibus-reply-to:3"));
     }
     dev.ok("unibusctl backup create saved");
 
     for (room, _) in rooms {
-        let settings = format!("unibusctl room list {room} | cut -f7");
+        let settings = format!("unibusctl room info {room} --json | grep -o '\"policy.*\"quota'");
         let before = dev.ok(&settings);
         dev.ok(&format!("unibusctl room remove {room} --yes && unibusctl backup extract saved {room} --as {room}"));
 

@@ -397,8 +397,8 @@ impl Trust {
     /// Returns the same pins, except that the subject of `creation` stands for that room. If the room is pinned already,
     /// its pin stays.
     pub(crate) fn with_room(mut self, creation: &RoomCreation) -> Self {
-        let RoomCreation { subject, room, hash, .. } = creation;
-        let new = || PinnedRoom::new(subject.as_str(), *room, (*hash, *hash), Lineage::default());
+        let RoomCreation { subject, room, hash, policy, .. } = creation;
+        let new = || PinnedRoom::new(subject.as_str(), *room, (*hash, *hash), Lineage::default()).signed(policy.sign);
         self.insert(self.rooms.get(room).cloned().unwrap_or_else(new));
         self
     }
