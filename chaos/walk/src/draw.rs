@@ -79,6 +79,7 @@ impl Feature {
             Action::Read(_) | Action::ReadBusy(_) => Self::Pages,
             Action::Bookmark | Action::Reply => Self::Positions,
             Action::Subscribe(_) => Self::Subscriptions,
+            Action::Extract(_) => Self::Restores,
             Action::Rejoin { has_grants, .. } => {
                 return [Self::Subscriptions, Self::Members]
                     .into_iter()
@@ -188,6 +189,14 @@ pub fn route(seed: u64) -> Route {
         let action = Action::OrdinaryChanges { protection, is_queue: draw.one_in(2) };
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, action));
+    }
+
+    draw.random = Random::stream(seed, "walk.extracts", 0);
+    if draw.one_in(3) {
+        let protection =
+            draw.pick(&[Protection::Plaintext, Protection::Signed, Protection::Encrypted, Protection::SharedHistory]);
+        let at = draw.random.below(honest as u64) as usize;
+        draw.steps.insert(at, Step(User::Bob, Place::A, Action::Extract(protection)));
     }
     Route { setting: Setting { seed, disks, small_limits, root, people, kept }, steps: draw.steps }
 }

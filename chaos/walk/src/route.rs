@@ -124,6 +124,8 @@ pub enum Action {
     /// Reads while the admin publishes.
     ReadBusy(Reading),
     Subscribe(Scope),
+    /// Fills a new room of the admin as `backup extract` does, with a member who joins halfway and publishes at once.
+    Extract(Protection),
     /// Lets the user gain and lose a room of the admin under subscriptions, one of which reconnects.
     Rejoin {
         protection: Protection,

@@ -5,6 +5,7 @@ mod changes;
 mod clocks;
 mod consumers;
 mod drain;
+mod extract;
 mod ids;
 mod jobs;
 mod operator;
@@ -91,6 +92,7 @@ impl World {
             Action::OrdinaryChanges { protection, is_queue } => {
                 self.ordinary_changes(user, protection, is_queue).boxed_local()
             }
+            Action::Extract(protection) => self.extract(user, protection).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
