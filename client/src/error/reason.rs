@@ -26,6 +26,8 @@ pub(crate) enum Detail {
     ServiceFailed(String),
     /// A message for an ephemeral room, which takes no id.
     EphemeralMessage,
+    /// A device that signs in, and that the nodes refuse to list, as after its user's key was replaced.
+    UnlistedDevice,
 }
 
 /// The prefix of the error for a message that was given to a stopped publisher. The error that stopped the publisher
@@ -146,7 +148,13 @@ impl Error {
     /// Returns whether the error says that the sign-in was refused because the device is retired, revoked or unlisted.
     #[doc(hidden)]
     pub fn refuses_device(&self) -> bool {
-        self.code == ErrorCode::DeviceNotFound && without_quotes(&self.message).contains(SIGN_IN_DEVICE)
+        self.detail.as_deref() == Some(&Detail::UnlistedDevice)
+            || self.code == ErrorCode::DeviceNotFound && without_quotes(&self.message).contains(SIGN_IN_DEVICE)
+    }
+
+    /// Marks the error of a sign-in that has offered its own device list, if the nodes have refused that list.
+    pub(crate) fn of_unlisted_device(self) -> Self {
+        if self.code == ErrorCode::Invalid { self.with_detail(Detail::UnlistedDevice) } else { self }
     }
 
     /// Returns whether the error says that the nodes refuse the credentials of `user`. The code alone does not tell,

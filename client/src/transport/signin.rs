@@ -170,7 +170,7 @@ impl Core {
         {
             let challenge = self.request_challenge(&mut auth).await?;
             request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
-            answer = auth.sign_in(request).await.map_err(Error::from);
+            answer = auth.sign_in(request).await.map_err(|status| Error::from(status).of_unlisted_device());
         }
         let SignInResponse { token, topology, feature_level, .. } = answer?.into_inner();
         let is_for_operator = self.tokens.is_for_operator.load(Ordering::Relaxed);
