@@ -31,7 +31,7 @@ fn only_a_user_who_may_purge_deletes_jobs_by_skipping_them() {
     dev.ok("sleep 3");
     assert_eq!(kept(), b"1\n2\n3\n");
 
-    dev.ok("unibusctl consumer put harm.jobs own --from latest");
+    dev.ok("unibusctl consumer put harm.jobs own --from latest --yes");
     until("the jobs that an admin has skipped are deleted", || kept().is_empty());
 }
 
@@ -50,6 +50,7 @@ fn a_change_that_deletes_messages_says_how_many_and_asks() {
         ("room purge harm.orders --before latest", "(not finished: 3 by consumer w)"),
         ("room update harm.queue --retain all --retain-bytes 1", "5 messages of harm.queue"),
         ("consumer reset harm.queue w --to latest", "will skip 5 unfinished jobs"),
+        ("consumer put harm.queue late --from latest", "will skip 5 unfinished jobs"),
         ("consumer skip harm.queue w --before 3", "will skip 2 unfinished jobs"),
     ] {
         let said = dev.fails(&format!("unibusctl {command}"), &[2]);

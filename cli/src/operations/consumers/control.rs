@@ -4,6 +4,7 @@ use unibus_client::{Client, ConsumerUpdate, MessageRef, Start};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::v1::PreviewDeletionResponse;
 use unibus_proto::v1::preview_deletion_request::Change as Deletion;
 use unibus_proto::v1::{FilterConsumer, RoomRole};
 
@@ -94,7 +95,19 @@ pub async fn preview_skip(
     name: &ConsumerName,
     to: Start,
 ) -> Result<Option<SkippedJobs>> {
-    let step = format!("count the unfinished jobs of consumer {name} of {subject}");
+    let Some(preview) = preview_jobs_before(client, subject, to).await? else { return Ok(None) };
+    let user = find(client, subject, name).await?.user;
+    let own = preview.unfinished.iter().find(|jobs| jobs.consumer == name.as_str() && jobs.user == user);
+    Ok(Some(SkippedJobs { jobs: own.map_or(0, |own| own.count), before: Sequence(preview.before_sequence) }))
+}
+
+/// Counts the jobs of a work queue before `to`. Returns `None` for another room, or if the caller may not purge it.
+pub async fn preview_jobs_before(
+    client: &Client,
+    subject: &Subject,
+    to: Start,
+) -> Result<Option<PreviewDeletionResponse>> {
+    let step = format!("count the unfinished jobs of {subject}");
     let room = client.room(subject).await.during(&step)?;
     let deletion = match to {
         _ if !room.until_acked => return Ok(None),
@@ -106,10 +119,7 @@ pub async fn preview_skip(
         Start::TimeMs(time_ms) => Deletion::BeforeTimeMs(time_ms),
         _ => return Ok(None),
     };
-    let Some(preview) = preview_if_allowed(client, &room, deletion).await.during(step)? else { return Ok(None) };
-    let user = find(client, subject, name).await?.user;
-    let own = preview.unfinished.iter().find(|jobs| jobs.consumer == name.as_str() && jobs.user == user);
-    Ok(Some(SkippedJobs { jobs: own.map_or(0, |own| own.count), before: Sequence(preview.before_sequence) }))
+    preview_if_allowed(client, &room, deletion).await.during(step)
 }
 
 /// Asks whether the work queues `rooms` may lose the `jobs` that a consumer skips, unless there are none.

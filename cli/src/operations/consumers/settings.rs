@@ -9,7 +9,7 @@ use unibus_proto::limits::{DELIVERIES_MAX, UNACKED_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
-use super::control::explain_skipped_jobs;
+use super::control::{confirm_lost_jobs, explain_skipped_jobs, preview_jobs_before};
 use super::{
     Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find_in_rooms, list_matching_stored_rooms, owner_flag,
     position_with_filter_error, require_stored_rooms, try_for_whole_filter,
@@ -87,11 +87,14 @@ pub async fn put(
         client.check_consumer_rate(name, rate)?;
     }
     if let Some(subject) = rooms.as_subject() {
+        confirm_late_start(cx, selection, input, vec![subject.clone()]).await?;
         return put_in_room(cx, selection, input, &subject, each).await;
     }
     if matches!(input.from, Some(StartAt::Message(MessageRef::Position(_)))) {
         return Err(position_with_filter_error(rooms));
     }
+    confirm_late_start(cx, selection, input, list_matching_stored_rooms(client, rooms).await?).await?;
+
     let known = find_in_rooms(client, list_matching_stored_rooms(client, rooms).await?, name).await?;
     let key = input.key.as_deref().unwrap_or_default();
     // A filter of the caller's own would compete with the service's for later rooms.
@@ -146,6 +149,26 @@ pub async fn put(
     }
     cx.hint(format!("next: unibusctl consume '{rooms}' {name}{}", owner_flag(client)));
     Ok(())
+}
+
+/// Asks before a new consumer starts after waiting jobs, because a work queue then deletes them.
+async fn confirm_late_start(
+    cx: &Context,
+    selection: &ConsumerSelection,
+    input: &PutConsumer,
+    subjects: Vec<Subject>,
+) -> Result<()> {
+    let ConsumerSelection { client, rooms, name } = selection;
+    let Some(from) = input.from.filter(|from| *from != StartAt::Earliest) else { return Ok(()) };
+    let existing = find_in_rooms(client, subjects.clone(), name).await?;
+    let existing: BTreeSet<Subject> = existing.into_iter().map(|(subject, _)| subject).collect();
+
+    let mut skipped = 0;
+    for subject in subjects.iter().filter(|subject| !existing.contains(subject)) {
+        let preview = preview_jobs_before(client, subject, from.resolve(client, subject).await?).await?;
+        skipped += preview.map_or(0, |preview| preview.messages);
+    }
+    confirm_lost_jobs(cx, rooms.as_str(), name, skipped)
 }
 
 async fn put_in_room(
