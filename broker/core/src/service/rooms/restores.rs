@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use unibus_machine::Machine;
-use unibus_machine::level::ROOM_COPIES_LEVEL;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, RoomRestore, proposal::Command};
 use unibus_proto::position::DatedHistory;
@@ -53,9 +53,9 @@ impl<E: Env> Service<E> {
         if copy.restores_senders {
             self.admin_permit(caller, "restore the senders of messages").await?;
         }
-        if self.shards().served_level() < ROOM_COPIES_LEVEL {
+        if self.shards().served_level() < FEATURE_LEVEL {
             let message =
-                format!("restore a room: the cluster is below feature level {ROOM_COPIES_LEVEL}; upgrade all nodes");
+                format!("restore a room: the cluster is below feature level {FEATURE_LEVEL}; upgrade all nodes");
             return Err(Failure::new(ErrorCode::VersionSkew, message));
         }
 
