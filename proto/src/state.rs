@@ -15,8 +15,6 @@ use crate::v1::{Header, StateContent, StateEntry, StateKind, StateTerms, Timetab
 pub const SEAL_BYTES: usize = 40;
 /// The start of the audience hash in a keyring that encrypts a single schedule. The nodes count such keyrings apart.
 pub const SCHEDULE_KEYRING_MARK: &[u8] = b"schedule";
-/// The start of the audience hash in a keyring that encrypts a device's delayed messages of one period.
-pub const DELAY_KEYRING_MARK: &[u8] = b"delayed:";
 
 /// The header with the name of the schedule that has published a message.
 pub const SCHEDULE_HEADER: &str = "unibus-schedule";

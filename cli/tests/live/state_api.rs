@@ -158,7 +158,7 @@ fn a_later_member_reads_the_schedules_but_their_earlier_messages_only_if_the_roo
 }
 
 #[test]
-fn delayed_messages_share_a_keyring_that_opens_no_earlier_message_for_a_later_member() {
+fn a_later_member_reads_the_delayed_messages_that_wait_and_none_of_a_period_that_is_over() {
     run(async |node, bus| {
         node.ok("identity new bob && u user add bob --key bob.pub");
         add_profile(node, "bob");
@@ -176,14 +176,18 @@ fn delayed_messages_share_a_keyring_that_opens_no_earlier_message_for_a_later_me
         assert!(count_keyrings().await <= 2);
 
         outbox.send(delay("earlier", 0)).await.unwrap();
-        outbox.send(delay("soon", 600)).await.unwrap();
         node.ok(&format!("sub {room} --from 1 --count 1 && u room member add {room} bob"));
         let as_bob = |command: String| node.shell(&format!("u --profile bob {command}")).out;
         assert_eq!(as_bob(format!("sub {room} --from earliest --until-end --raw")), "");
         assert_eq!(as_bob(format!("schedule list {room} --bodies | grep -c reminder")), "300\n");
 
-        node.ok(&format!("room member share {room} bob --all-history --yes"));
-        assert_eq!(as_bob(format!("schedule list {room} --bodies | grep -c soon")), "1\n");
+        // The first message of this period is published before Carol joins, and the second one after.
+        outbox.send(delay("first", 0)).await.unwrap();
+        outbox.send(delay("soon", 600)).await.unwrap();
+        node.ok("identity new carol && u user add carol --key carol.pub");
+        add_profile(node, "carol");
+        node.ok(&format!("sub {room} --from 1 --count 2 && u room member add {room} carol"));
+        assert_eq!(node.shell(&format!("u --profile carol schedule list {room} --bodies | grep -c soon")).out, "1\n");
 
         // The outbox still has the keyring that Bob was given.
         outbox.send(delay("with bob", 86_400)).await.unwrap();

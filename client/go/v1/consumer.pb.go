@@ -2093,7 +2093,7 @@ type ConsumerChange struct {
 	// Not set: unchanged.
 	Rate *Rate `protobuf:"bytes,4,opt,name=rate,proto3" json:"rate,omitempty"`
 	// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
-	// starting at that membership. Each user has a separate consumer of such a name. Not set: unchanged.
+	// with its waiting jobs. Each user has a separate consumer of such a name. Not set: unchanged.
 	JoinsQueues   *bool `protobuf:"varint,5,opt,name=joins_queues,json=joinsQueues,proto3,oneof" json:"joins_queues,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

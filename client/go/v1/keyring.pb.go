@@ -37,12 +37,11 @@ type KeyringTerms struct {
 	// GetAudienceResponse.recovered_ms.
 	RecoveredMs uint64 `protobuf:"varint,6,opt,name=recovered_ms,json=recoveredMs,proto3" json:"recovered_ms,omitempty"`
 	// SHA-256 over the members' device lists and the readers' keys (32 bytes). In a keyring of delayed messages, it is a
-	// value of the writer's choice that begins with "delayed:", and in that of a repeating schedule one that begins with
-	// "schedule". A user's daily limit holds separately for the keyrings of schedules, for those of other state, and for
-	// those of messages.
+	// value of the writer's choice, and in that of a repeating schedule one that begins with "schedule". A user's daily
+	// limit holds separately for the keyrings of repeating schedules, for those of other state, and for those of messages.
 	AudienceHash []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
-	// The keyring seals the room's state (see StateService), and no other messages. Later members are given it, unless it
-	// opens delayed messages of a history that the room does not share.
+	// The keyring seals the room's state (see StateService), and no other messages. Later members are given it while it
+	// is in use.
 	IsForState    bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -7033,7 +7033,7 @@ pub struct ConsumerChange {
     #[prost(message, optional, tag = "4")]
     pub rate: ::core::option::Option<Rate>,
     /// True: a work queue outside the filter gets the consumer too when its user becomes a member or an admin there,
-    /// starting at that membership. Each user has a separate consumer of such a name. Not set: unchanged.
+    /// with its waiting jobs. Each user has a separate consumer of such a name. Not set: unchanged.
     #[prost(bool, optional, tag = "5")]
     pub joins_queues: ::core::option::Option<bool>,
 }
@@ -9842,13 +9842,12 @@ pub struct KeyringTerms {
     #[prost(uint64, tag = "6")]
     pub recovered_ms: u64,
     /// SHA-256 over the members' device lists and the readers' keys (32 bytes). In a keyring of delayed messages, it is a
-    /// value of the writer's choice that begins with "delayed:", and in that of a repeating schedule one that begins with
-    /// "schedule". A user's daily limit holds separately for the keyrings of schedules, for those of other state, and for
-    /// those of messages.
+    /// value of the writer's choice, and in that of a repeating schedule one that begins with "schedule". A user's daily
+    /// limit holds separately for the keyrings of repeating schedules, for those of other state, and for those of messages.
     #[prost(bytes = "bytes", tag = "7")]
     pub audience_hash: ::prost::bytes::Bytes,
-    /// The keyring seals the room's state (see StateService), and no other messages. Later members are given it, unless it
-    /// opens delayed messages of a history that the room does not share.
+    /// The keyring seals the room's state (see StateService), and no other messages. Later members are given it while it
+    /// is in use.
     #[prost(bool, tag = "8")]
     pub is_for_state: bool,
 }

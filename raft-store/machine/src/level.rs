@@ -87,8 +87,6 @@ pub const FULL_QUEUES_LEVEL: u32 = 15;
 /// The feature level from which a consumer's name is unique in its room, a consumer outlasts its creator's access, and one
 /// worker gets at most half of a consumer's leases.
 pub const QUEUE_NAMES_LEVEL: u32 = 15;
-/// The feature level from which a keyring of delayed messages records the first of them.
-pub const DELAY_KEYRINGS_LEVEL: u32 = 15;
 /// The feature level from which jobs that were set aside are delivered once their keys are given, and a work queue keeps
 /// the keys of its jobs for invited users.
 pub const REOPENED_JOBS_LEVEL: u32 = 15;

@@ -82,7 +82,6 @@ func delayPeriod(terms *v1.StateTerms) uint64 {
 func (o *ownKeyring) forDelays(period uint64) (*ownKeyring, error) {
 	terms := proto.CloneOf(o.ring.terms)
 	sum := signed.Sum(binary.BigEndian.AppendUint64(terms.AudienceHash, period))
-	copy(sum[:], "delayed:")
 	terms.AudienceHash = sum[:]
 	ring, err := o.keys.deriveKeyring(terms, 0)
 	return &ownKeyring{keys: o.keys, audience: o.audience, ring: ring}, err

@@ -13,7 +13,7 @@ use ring::hkdf;
 use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
-use unibus_proto::state::{DELAY_KEYRING_MARK, Place, SCHEDULE_KEYRING_MARK};
+use unibus_proto::state::{Place, SCHEDULE_KEYRING_MARK};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
     self, ActorProof, DeviceLetter, DeviceName, KeyringTerms, SessionCert, SessionKey, Signed, StateTerms,
@@ -67,9 +67,9 @@ fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTer
 /// Returns the middle of the period in which a delayed message is due, in milliseconds since the Unix epoch. Returns
 /// `None` for the terms of any other entry.
 ///
-/// The delayed messages of a period share a keyring, which a member who joins after the first of them is not given.
-/// Short periods therefore leave few messages closed to that member, and long ones need few keyrings. A period lasts an
-/// hour, or up to a quarter of the delay, so that about 60 keyrings cover ten years.
+/// The delayed messages of a period share a keyring, which a new member is given while one of them waits. Short
+/// periods therefore open few earlier messages to that member, and long ones need few keyrings. A period lasts an hour,
+/// or up to a quarter of the delay, so that about 60 keyrings cover ten years.
 pub(crate) fn delay_period(terms: &StateTerms) -> Option<u64> {
     let delay_ms = match terms.timetable.as_ref()?.times.as_ref()? {
         Times::AfterMs(delay_ms) => *delay_ms,
@@ -85,8 +85,7 @@ pub(crate) fn delay_period(terms: &StateTerms) -> Option<u64> {
 /// derived.
 pub(crate) fn derive_delay_terms(of_state: &KeyringTerms, period: u64) -> KeyringTerms {
     let hash = sha256(&[&of_state.audience_hash[..], &period.to_be_bytes()].concat());
-    let audience_hash = [DELAY_KEYRING_MARK, &hash[DELAY_KEYRING_MARK.len()..]].concat().into();
-    KeyringTerms { audience_hash, ..of_state.clone() }
+    KeyringTerms { audience_hash: hash.to_vec().into(), ..of_state.clone() }
 }
 
 /// Returns the public inputs from which a separate keyring is derived for the repeating schedule `name` with this

@@ -181,7 +181,7 @@ fn publish_scheduled_message(
     pending_skips.record_message(room.next_sequence, &message, step.now(), 0);
     let sequence = appender.push_message(room, step.now(), &sender, entry.firings + 1, message);
     appender.finish(step, id, room);
-    keyring::entries::record_scheduled_message(step, id, keyring_of(Some(entry)), sequence);
+    keyring::entries::record_scheduled_message(step.rows, id, keyring_of(Some(entry)), sequence);
 
     let mut budget = retention::DeletionBudget::default();
     pending_skips.flush(step, (id, room));

@@ -8,9 +8,8 @@ use unibus_proto::limits::{ROOM_STATE_BYTES_MAX, ROOM_STATE_HISTORY_BYTES_MAX, S
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
 use unibus_proto::log::{
-    AccessChanged, FeatureLevel, LockRenew, LocksOrphaned, Recovery, RoomCreate, RoomPurge, StateTick, StateWrite,
+    AccessChanged, FeatureLevel, LockRenew, LocksOrphaned, Recovery, RoomCreate, StateTick, StateWrite,
 };
-use unibus_proto::state::{DELAY_KEYRING_MARK, SCHEDULE_KEYRING_MARK};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::*;
 
@@ -165,11 +164,6 @@ impl Scene {
 
     /// Stores a keyring of Bob for the room as it is now.
     fn keyring(&mut self, is_for_state: bool) -> [u8; 32] {
-        self.marked_keyring(is_for_state, b"")
-    }
-
-    /// Stores a keyring of Bob whose audience hash is `mark`.
-    fn marked_keyring(&mut self, is_for_state: bool, mark: &'static [u8]) -> [u8; 32] {
         let room = self.log.machine.room(room_id(ROOM)).unwrap();
         let terms = KeyringTerms {
             room_id: room_id(ROOM).to_bytes(),
@@ -178,7 +172,6 @@ impl Scene {
             epoch: room.epoch,
             roster_hash: room.roster_hash,
             is_for_state,
-            audience_hash: mark.into(),
             ..Default::default()
         };
         let signed = Signed::sign(
@@ -686,33 +679,6 @@ fn a_keyring_stays_as_long_as_a_value_needs_it() {
     assert!(is_kept_for_days(&mut scene));
     scene.write(delete(StateKind::Key, "secret"));
     assert!(!is_kept_for_days(&mut scene));
-}
-
-#[test]
-fn a_keyring_of_delayed_messages_goes_only_to_members_who_joined_before_the_first_that_is_stored() {
-    for (mark, is_withheld) in [(DELAY_KEYRING_MARK, true), (SCHEDULE_KEYRING_MARK, false)] {
-        let mut scene = Scene::with_policy(RoomPolicy { encrypt: true, ..PLAIN });
-        let keyring = scene.marked_keyring(true, mark);
-        for (name, delay_ms) in [("first", SECOND), ("second", MINUTE), ("waiting", HOUR)] {
-            let mut request = schedule(name, Times::AfterMs(delay_ms));
-            let content = request.content.as_mut().unwrap();
-            content.terms.as_mut().unwrap().keyring_id = keyring.to_vec().into();
-            content.signature = vec![1; 64].into();
-            scene.write(request);
-        }
-        let next_sequence = |scene: &Scene| scene.log.machine.room(room_id(ROOM)).unwrap().next_sequence;
-        let joins_end = |scene: &Scene| scene.log.machine.entitling_joins_end(room_id(ROOM), &keyring);
-        assert_eq!(joins_end(&scene), None);
-
-        let first = next_sequence(&scene);
-        assert_eq!([scene.tick(SECOND).len(), scene.tick(MINUTE).len()], [1, 1]);
-        assert_eq!(joins_end(&scene), is_withheld.then_some(first + 1));
-
-        let before_sequence = next_sequence(&scene);
-        let purge = RoomPurge { room_id: room_id(ROOM).to_bytes(), user: "alice".into(), before_sequence };
-        scene.log.apply(Command::RoomPurge(purge));
-        assert_eq!(joins_end(&scene), None);
-    }
 }
 
 #[test]

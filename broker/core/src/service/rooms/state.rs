@@ -255,7 +255,8 @@ impl<E: Env> Service<E> {
                         .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
                         .collect::<Vec<_>>()
                 });
-                let end = replica.view(|machine| machine.entitling_joins_end(room, id)).filter(|_| !shares_history);
+                // A keyring that only opens earlier messages is history, which the room may not share.
+                let end = replica.view(|machine| machine.state_keyring_end(room, id)).filter(|_| !shares_history);
                 let entitled = audience.iter().filter(|(since, _)| end.is_none_or(|end| *since < end));
                 let lacking = entitled.flat_map(|(_, devices)| devices).filter(|device| !given.contains(device));
                 let device_ids: Vec<_> = lacking.map(|device| device.to_bytes()).collect();

@@ -4,11 +4,9 @@
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{KeyringRow, RoomRow};
-use unibus_proto::state::DELAY_KEYRING_MARK;
 
 use super::{decode_keyring_terms, is_for_current_readers};
 use crate::key::Key;
-use crate::level::DELAY_KEYRINGS_LEVEL;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -38,30 +36,8 @@ pub(crate) fn move_keyring_reference(rows: &mut dyn Rows, room: RoomId, from: &[
 
 /// Records that a schedule has published the message at `sequence` under `keyring`, so that the keyring is kept as long
 /// as that message.
-pub(crate) fn record_scheduled_message(step: &mut Step<'_>, room: RoomId, keyring: &[u8], sequence: Sequence) {
-    let records_first = step.group.feature_level >= DELAY_KEYRINGS_LEVEL;
-    update_keyring_row(step.rows, room, keyring, |row| {
-        if records_first && row.end_sequence == 0 && is_for_delayed_messages(row) {
-            row.first_sequence = sequence.0;
-        }
-        row.end_sequence = sequence.0 + 1;
-    });
-}
-
-fn is_for_delayed_messages(row: &KeyringRow) -> bool {
-    decode_keyring_terms(row).audience_hash.starts_with(DELAY_KEYRING_MARK)
-}
-
-/// Returns the sequence before which a member must have joined to get a keyring in a room that hides its history.
-/// Returns `None` if every member gets it. `floor` is the sequence of the room's oldest entry.
-pub(super) fn entitling_joins_end(row: &KeyringRow, floor: u64) -> Option<u64> {
-    // Delayed messages share their keyring, which must not open any from before the member's time.
-    let has_published = row.first_sequence > 0 && floor < row.end_sequence;
-    if has_published && is_for_delayed_messages(row) {
-        return Some(row.first_sequence.max(floor) + 1);
-    }
-    // A keyring that no entry uses any more opens only history.
-    (row.entries == 0).then_some(row.end_sequence)
+pub(crate) fn record_scheduled_message(rows: &mut dyn Rows, room: RoomId, keyring: &[u8], sequence: Sequence) {
+    update_keyring_row(rows, room, keyring, |row| row.end_sequence = sequence.0 + 1);
 }
 
 /// Applies `change` to a keyring's row, and marks the keyring as used. Does nothing if the keyring is missing, because

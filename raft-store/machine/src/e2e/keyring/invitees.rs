@@ -14,7 +14,6 @@ use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{Reject, RoomInvitation, RoomInvitationProof};
 use unibus_trust::{has_author_lapsed, open_invitation, shares_waiting_jobs, uses_keyrings, verify_open_invitation};
 
-use super::entries::entitling_joins_end;
 use crate::apply::Machine;
 use crate::deletion::wipe;
 use crate::key::{self, Key, ordinal};
@@ -159,11 +158,12 @@ pub(crate) fn settle_joined_invitee(
     }
 }
 
-/// Returns whether a user who joined by invitation at the sequence `since` may have a keyring.
+/// Returns whether a user who joined by invitation at the sequence `since` may have a keyring. A keyring that fell out
+/// of use before then is history, which the room may not share.
 fn is_due(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), keyring: [u8; 32], since: u64) -> bool {
-    let is_entitled = |row: KeyringRow| entitling_joins_end(&row, room.floor).is_none_or(|end| since < end);
+    let is_in_use = |row: KeyringRow| row.entries > 0 || since < row.end_sequence;
     room.policy.is_some_and(|policy| policy.share_history)
-        || rows::get::<KeyringRow>(rows, &Key::Keyring(id, keyring)).is_some_and(is_entitled)
+        || rows::get::<KeyringRow>(rows, &Key::Keyring(id, keyring)).is_some_and(is_in_use)
 }
 
 /// Returns the placeholder device id of the invitation in a stored proof.

@@ -7,7 +7,7 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::row::{KeyringRow, RevocationRow, TicketRow, WrapRow, WriterRow};
 use unibus_proto::v1::StoredKeyring;
 
-use super::{decode_keyring_terms, entries};
+use super::decode_keyring_terms;
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::level::KEYRINGS_LEVEL;
@@ -60,11 +60,11 @@ impl Machine {
         Some(wraps.iter().filter_map(reader).chain(DeviceId::from_bytes(&terms.device_id).ok()).collect())
     }
 
-    /// Returns the sequence before which a member must have joined to get a keyring of the room's state, unless the room
-    /// shares its history. Returns `None` if all members get it, or if it does not exist. Call it only on a shard.
-    pub fn entitling_joins_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
+    /// Returns the sequence after the last scheduled message that is encrypted under a keyring. Returns `None` while a
+    /// key, lock or schedule still uses the keyring, or if the keyring does not exist. Call it only on a shard.
+    pub fn state_keyring_end(&self, room: RoomId, id: &[u8; 32]) -> Option<u64> {
         let row: KeyringRow = rows::get(self.rows(), &Key::Keyring(room, *id))?;
-        entries::entitling_joins_end(&row, self.room(room)?.floor)
+        (row.entries == 0).then_some(row.end_sequence)
     }
 
     /// Returns the ticket of a session: its session key, encrypted under the keyring. Call it only on a shard.
