@@ -519,7 +519,7 @@ fn a_service_that_a_restore_has_lost_is_created_again_for_its_deployed_bundle() 
     assert_eq!(dev.ok(READ), "db1");
     dev.ok("unibusctl --profile dev service rotate search --leaked --yes && cp -p deployed search.credentials");
     dev.ok(CREATE);
-    let said = dev.fails(READ, &[1]);
+    let said = dev.fails(READ, &[4]);
     assert!(said.contains("revoked"), "{said}");
 }
 

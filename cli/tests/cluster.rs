@@ -356,11 +356,7 @@ fn remedies_and_next_steps() {
         ),
         ("unibusctl room member share said.next bob", "unibusctl room update said.next --share-history true", "true"),
         ("unibusctl user info carol", "unibusctl user list", ""),
-        (
-            "unibusctl consume said.next none --until-empty -- cat",
-            "unibusctl consumer put said.next none --from earliest",
-            "",
-        ),
+        ("unibusctl consume said.next none --until-empty -- cat", "unibusctl consumer put said.next none", ""),
         (
             "unibusctl consumer put said.next w",
             "unibusctl consume said.next w",

@@ -51,7 +51,7 @@ impl Scene<'_> {
         // Nobody else was there for the first message.
         let readable = |texts: &[&str]| {
             let read = texts.iter().map(|text| Ok((*text).to_owned()));
-            [Err(Refusal::KeyPending)].into_iter().chain(read).collect::<Vec<Read>>()
+            [Err(Refusal::NotShared)].into_iter().chain(read).collect::<Vec<Read>>()
         };
         let bob = self.program(BOB, &his).await?;
         let alice = self.program(ALICE, &hers).await?;
@@ -89,7 +89,9 @@ impl Scene<'_> {
         };
         let bob = self.program(BOB, &new).await?;
         let found = self.read(BOB, &bob).await?;
-        if let Err(violation) = self.expect("store-lost", &found, &[const { Err(Refusal::KeyPending) }; 4]) {
+        let pending = std::iter::repeat_n(Refusal::KeyPending, 3);
+        let expected: Vec<Read> = [Refusal::NotShared].into_iter().chain(pending).map(Err).collect();
+        if let Err(violation) = self.expect("store-lost", &found, &expected) {
             return Ok(Err(violation));
         }
         SimRuntime::sleep(A_WHILE).await;
