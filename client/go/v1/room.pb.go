@@ -1468,6 +1468,61 @@ func (x *PurgeRoomResponse) GetDeletedEntries() uint64 {
 	return 0
 }
 
+// The settings that decide which messages a room keeps.
+type RetentionSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// See RoomPolicy.retention.
+	Retention *RoomRetention `protobuf:"bytes,1,opt,name=retention,proto3" json:"retention,omitempty"`
+	// See Room.until_acked.
+	UntilAcked    bool `protobuf:"varint,2,opt,name=until_acked,json=untilAcked,proto3" json:"until_acked,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RetentionSettings) Reset() {
+	*x = RetentionSettings{}
+	mi := &file_unibus_v1_room_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RetentionSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RetentionSettings) ProtoMessage() {}
+
+func (x *RetentionSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_room_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RetentionSettings.ProtoReflect.Descriptor instead.
+func (*RetentionSettings) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_room_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *RetentionSettings) GetRetention() *RoomRetention {
+	if x != nil {
+		return x.Retention
+	}
+	return nil
+}
+
+func (x *RetentionSettings) GetUntilAcked() bool {
+	if x != nil {
+		return x.UntilAcked
+	}
+	return false
+}
+
 var File_unibus_v1_room_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_room_proto_rawDesc = "" +
@@ -1580,7 +1635,11 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\x11PurgeRoomResponse\x12#\n" +
 	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12,\n" +
 	"\x0fdeleted_entries\x18\x02 \x01(\x04H\x00R\x0edeletedEntries\x88\x01\x01B\x12\n" +
-	"\x10_deleted_entries2\x94\x04\n" +
+	"\x10_deleted_entries\"l\n" +
+	"\x11RetentionSettings\x126\n" +
+	"\tretention\x18\x01 \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\x12\x1f\n" +
+	"\vuntil_acked\x18\x02 \x01(\bR\n" +
+	"untilAcked2\x94\x04\n" +
 	"\vRoomService\x12I\n" +
 	"\n" +
 	"CreateRoom\x12\x1c.unibus.v1.CreateRoomRequest\x1a\x1d.unibus.v1.CreateRoomResponse\x12@\n" +
@@ -1605,7 +1664,7 @@ func file_unibus_v1_room_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_room_proto_rawDescData
 }
 
-var file_unibus_v1_room_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_unibus_v1_room_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_unibus_v1_room_proto_goTypes = []any{
 	(*RoomRef)(nil),              // 0: unibus.v1.RoomRef
 	(*Room)(nil),                 // 1: unibus.v1.Room
@@ -1627,52 +1686,55 @@ var file_unibus_v1_room_proto_goTypes = []any{
 	(*AppendRosterResponse)(nil), // 17: unibus.v1.AppendRosterResponse
 	(*PurgeRoomRequest)(nil),     // 18: unibus.v1.PurgeRoomRequest
 	(*PurgeRoomResponse)(nil),    // 19: unibus.v1.PurgeRoomResponse
-	(*RoomPolicy)(nil),           // 20: unibus.v1.RoomPolicy
-	(RoomRole)(0),                // 21: unibus.v1.RoomRole
-	(*Signed)(nil),               // 22: unibus.v1.Signed
+	(*RetentionSettings)(nil),    // 20: unibus.v1.RetentionSettings
+	(*RoomPolicy)(nil),           // 21: unibus.v1.RoomPolicy
+	(RoomRole)(0),                // 22: unibus.v1.RoomRole
+	(*Signed)(nil),               // 23: unibus.v1.Signed
+	(*RoomRetention)(nil),        // 24: unibus.v1.RoomRetention
 }
 var file_unibus_v1_room_proto_depIdxs = []int32{
-	20, // 0: unibus.v1.Room.policy:type_name -> unibus.v1.RoomPolicy
-	21, // 1: unibus.v1.Room.own_role:type_name -> unibus.v1.RoomRole
-	22, // 2: unibus.v1.ActorProof.bundle:type_name -> unibus.v1.Signed
-	22, // 3: unibus.v1.CreateRoomRequest.event:type_name -> unibus.v1.Signed
+	21, // 0: unibus.v1.Room.policy:type_name -> unibus.v1.RoomPolicy
+	22, // 1: unibus.v1.Room.own_role:type_name -> unibus.v1.RoomRole
+	23, // 2: unibus.v1.ActorProof.bundle:type_name -> unibus.v1.Signed
+	23, // 3: unibus.v1.CreateRoomRequest.event:type_name -> unibus.v1.Signed
 	2,  // 4: unibus.v1.CreateRoomRequest.actor:type_name -> unibus.v1.ActorProof
 	1,  // 5: unibus.v1.CreateRoomResponse.room:type_name -> unibus.v1.Room
 	0,  // 6: unibus.v1.GetRoomRequest.room:type_name -> unibus.v1.RoomRef
 	1,  // 7: unibus.v1.GetRoomResponse.room:type_name -> unibus.v1.Room
 	1,  // 8: unibus.v1.ListRoomsResponse.rooms:type_name -> unibus.v1.Room
-	21, // 9: unibus.v1.RoomMember.role:type_name -> unibus.v1.RoomRole
+	22, // 9: unibus.v1.RoomMember.role:type_name -> unibus.v1.RoomRole
 	0,  // 10: unibus.v1.ListMembersRequest.room:type_name -> unibus.v1.RoomRef
 	9,  // 11: unibus.v1.ListMembersResponse.members:type_name -> unibus.v1.RoomMember
 	0,  // 12: unibus.v1.ReadRosterRequest.room:type_name -> unibus.v1.RoomRef
-	22, // 13: unibus.v1.RosterEntry.event:type_name -> unibus.v1.Signed
+	23, // 13: unibus.v1.RosterEntry.event:type_name -> unibus.v1.Signed
 	2,  // 14: unibus.v1.RosterEntry.actor:type_name -> unibus.v1.ActorProof
 	13, // 15: unibus.v1.ReadRosterResponse.entries:type_name -> unibus.v1.RosterEntry
 	15, // 16: unibus.v1.ReadRosterResponse.bumps:type_name -> unibus.v1.EpochBump
-	22, // 17: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
+	23, // 17: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
 	2,  // 18: unibus.v1.AppendRosterRequest.actor:type_name -> unibus.v1.ActorProof
 	1,  // 19: unibus.v1.AppendRosterResponse.room:type_name -> unibus.v1.Room
 	0,  // 20: unibus.v1.PurgeRoomRequest.room:type_name -> unibus.v1.RoomRef
 	1,  // 21: unibus.v1.PurgeRoomResponse.room:type_name -> unibus.v1.Room
-	3,  // 22: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
-	5,  // 23: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
-	7,  // 24: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
-	10, // 25: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
-	12, // 26: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
-	16, // 27: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
-	18, // 28: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
-	4,  // 29: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
-	6,  // 30: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
-	8,  // 31: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
-	11, // 32: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
-	14, // 33: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
-	17, // 34: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
-	19, // 35: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
-	29, // [29:36] is the sub-list for method output_type
-	22, // [22:29] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	24, // 22: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
+	3,  // 23: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
+	5,  // 24: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
+	7,  // 25: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
+	10, // 26: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
+	12, // 27: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
+	16, // 28: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
+	18, // 29: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
+	4,  // 30: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
+	6,  // 31: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
+	8,  // 32: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
+	11, // 33: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
+	14, // 34: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
+	17, // 35: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
+	19, // 36: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
+	30, // [30:37] is the sub-list for method output_type
+	23, // [23:30] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_room_proto_init() }
@@ -1696,7 +1758,7 @@ func file_unibus_v1_room_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_room_proto_rawDesc), len(file_unibus_v1_room_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   20,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

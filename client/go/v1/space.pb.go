@@ -577,61 +577,6 @@ func (x *ListRoomUsageResponse) GetNextPageToken() string {
 	return ""
 }
 
-// The settings that decide which messages a room keeps.
-type RetentionSettings struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// See RoomPolicy.retention.
-	Retention *RoomRetention `protobuf:"bytes,1,opt,name=retention,proto3" json:"retention,omitempty"`
-	// See Room.until_acked.
-	UntilAcked    bool `protobuf:"varint,2,opt,name=until_acked,json=untilAcked,proto3" json:"until_acked,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RetentionSettings) Reset() {
-	*x = RetentionSettings{}
-	mi := &file_unibus_v1_space_proto_msgTypes[10]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RetentionSettings) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RetentionSettings) ProtoMessage() {}
-
-func (x *RetentionSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_space_proto_msgTypes[10]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RetentionSettings.ProtoReflect.Descriptor instead.
-func (*RetentionSettings) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_space_proto_rawDescGZIP(), []int{10}
-}
-
-func (x *RetentionSettings) GetRetention() *RoomRetention {
-	if x != nil {
-		return x.Retention
-	}
-	return nil
-}
-
-func (x *RetentionSettings) GetUntilAcked() bool {
-	if x != nil {
-		return x.UntilAcked
-	}
-	return false
-}
-
 // Asks for the messages that a change would delete.
 type PreviewDeletionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -651,7 +596,7 @@ type PreviewDeletionRequest struct {
 
 func (x *PreviewDeletionRequest) Reset() {
 	*x = PreviewDeletionRequest{}
-	mi := &file_unibus_v1_space_proto_msgTypes[11]
+	mi := &file_unibus_v1_space_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +608,7 @@ func (x *PreviewDeletionRequest) String() string {
 func (*PreviewDeletionRequest) ProtoMessage() {}
 
 func (x *PreviewDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_space_proto_msgTypes[11]
+	mi := &file_unibus_v1_space_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +621,7 @@ func (x *PreviewDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewDeletionRequest.ProtoReflect.Descriptor instead.
 func (*PreviewDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_space_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_space_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PreviewDeletionRequest) GetRoom() *RoomRef {
@@ -760,7 +705,7 @@ type UnfinishedJobs struct {
 
 func (x *UnfinishedJobs) Reset() {
 	*x = UnfinishedJobs{}
-	mi := &file_unibus_v1_space_proto_msgTypes[12]
+	mi := &file_unibus_v1_space_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +717,7 @@ func (x *UnfinishedJobs) String() string {
 func (*UnfinishedJobs) ProtoMessage() {}
 
 func (x *UnfinishedJobs) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_space_proto_msgTypes[12]
+	mi := &file_unibus_v1_space_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +730,7 @@ func (x *UnfinishedJobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnfinishedJobs.ProtoReflect.Descriptor instead.
 func (*UnfinishedJobs) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_space_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_space_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *UnfinishedJobs) GetUser() string {
@@ -824,7 +769,7 @@ type PreviewDeletionResponse struct {
 
 func (x *PreviewDeletionResponse) Reset() {
 	*x = PreviewDeletionResponse{}
-	mi := &file_unibus_v1_space_proto_msgTypes[13]
+	mi := &file_unibus_v1_space_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -836,7 +781,7 @@ func (x *PreviewDeletionResponse) String() string {
 func (*PreviewDeletionResponse) ProtoMessage() {}
 
 func (x *PreviewDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_space_proto_msgTypes[13]
+	mi := &file_unibus_v1_space_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -849,7 +794,7 @@ func (x *PreviewDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewDeletionResponse.ProtoReflect.Descriptor instead.
 func (*PreviewDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_space_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_space_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PreviewDeletionResponse) GetMessages() uint64 {
@@ -877,7 +822,7 @@ var File_unibus_v1_space_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_space_proto_rawDesc = "" +
 	"\n" +
-	"\x15unibus/v1/space.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"B\n" +
+	"\x15unibus/v1/space.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\"B\n" +
 	"\tRoomQuota\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x1d\n" +
 	"\n" +
@@ -908,11 +853,7 @@ const file_unibus_v1_space_proto_rawDesc = "" +
 	"\acreator\x18\x03 \x01(\tR\acreator\"k\n" +
 	"\x15ListRoomUsageResponse\x12*\n" +
 	"\x05rooms\x18\x01 \x03(\v2\x14.unibus.v1.RoomUsageR\x05rooms\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"l\n" +
-	"\x11RetentionSettings\x126\n" +
-	"\tretention\x18\x01 \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\x12\x1f\n" +
-	"\vuntil_acked\x18\x02 \x01(\bR\n" +
-	"untilAcked\"\xd9\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd9\x01\n" +
 	"\x16PreviewDeletionRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12)\n" +
 	"\x0fbefore_sequence\x18\x02 \x01(\x04H\x00R\x0ebeforeSequence\x12&\n" +
@@ -948,7 +889,7 @@ func file_unibus_v1_space_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_space_proto_rawDescData
 }
 
-var file_unibus_v1_space_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_unibus_v1_space_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_unibus_v1_space_proto_goTypes = []any{
 	(*RoomQuota)(nil),               // 0: unibus.v1.RoomQuota
 	(*Quotas)(nil),                  // 1: unibus.v1.Quotas
@@ -960,38 +901,36 @@ var file_unibus_v1_space_proto_goTypes = []any{
 	(*ListRoomUsageRequest)(nil),    // 7: unibus.v1.ListRoomUsageRequest
 	(*RoomUsage)(nil),               // 8: unibus.v1.RoomUsage
 	(*ListRoomUsageResponse)(nil),   // 9: unibus.v1.ListRoomUsageResponse
-	(*RetentionSettings)(nil),       // 10: unibus.v1.RetentionSettings
-	(*PreviewDeletionRequest)(nil),  // 11: unibus.v1.PreviewDeletionRequest
-	(*UnfinishedJobs)(nil),          // 12: unibus.v1.UnfinishedJobs
-	(*PreviewDeletionResponse)(nil), // 13: unibus.v1.PreviewDeletionResponse
-	(*Room)(nil),                    // 14: unibus.v1.Room
-	(*RoomRetention)(nil),           // 15: unibus.v1.RoomRetention
-	(*RoomRef)(nil),                 // 16: unibus.v1.RoomRef
+	(*PreviewDeletionRequest)(nil),  // 10: unibus.v1.PreviewDeletionRequest
+	(*UnfinishedJobs)(nil),          // 11: unibus.v1.UnfinishedJobs
+	(*PreviewDeletionResponse)(nil), // 12: unibus.v1.PreviewDeletionResponse
+	(*Room)(nil),                    // 13: unibus.v1.Room
+	(*RoomRef)(nil),                 // 14: unibus.v1.RoomRef
+	(*RetentionSettings)(nil),       // 15: unibus.v1.RetentionSettings
 }
 var file_unibus_v1_space_proto_depIdxs = []int32{
 	0,  // 0: unibus.v1.Quotas.rooms:type_name -> unibus.v1.RoomQuota
 	0,  // 1: unibus.v1.QuotaChange.room:type_name -> unibus.v1.RoomQuota
 	1,  // 2: unibus.v1.GetQuotasResponse.quotas:type_name -> unibus.v1.Quotas
 	2,  // 3: unibus.v1.SetQuotaRequest.change:type_name -> unibus.v1.QuotaChange
-	14, // 4: unibus.v1.RoomUsage.room:type_name -> unibus.v1.Room
+	13, // 4: unibus.v1.RoomUsage.room:type_name -> unibus.v1.Room
 	8,  // 5: unibus.v1.ListRoomUsageResponse.rooms:type_name -> unibus.v1.RoomUsage
-	15, // 6: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
-	16, // 7: unibus.v1.PreviewDeletionRequest.room:type_name -> unibus.v1.RoomRef
-	10, // 8: unibus.v1.PreviewDeletionRequest.settings:type_name -> unibus.v1.RetentionSettings
-	12, // 9: unibus.v1.PreviewDeletionResponse.unfinished:type_name -> unibus.v1.UnfinishedJobs
-	3,  // 10: unibus.v1.SpaceService.GetQuotas:input_type -> unibus.v1.GetQuotasRequest
-	5,  // 11: unibus.v1.SpaceService.SetQuota:input_type -> unibus.v1.SetQuotaRequest
-	7,  // 12: unibus.v1.SpaceService.ListRoomUsage:input_type -> unibus.v1.ListRoomUsageRequest
-	11, // 13: unibus.v1.SpaceService.PreviewDeletion:input_type -> unibus.v1.PreviewDeletionRequest
-	4,  // 14: unibus.v1.SpaceService.GetQuotas:output_type -> unibus.v1.GetQuotasResponse
-	6,  // 15: unibus.v1.SpaceService.SetQuota:output_type -> unibus.v1.SetQuotaResponse
-	9,  // 16: unibus.v1.SpaceService.ListRoomUsage:output_type -> unibus.v1.ListRoomUsageResponse
-	13, // 17: unibus.v1.SpaceService.PreviewDeletion:output_type -> unibus.v1.PreviewDeletionResponse
-	14, // [14:18] is the sub-list for method output_type
-	10, // [10:14] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	14, // 6: unibus.v1.PreviewDeletionRequest.room:type_name -> unibus.v1.RoomRef
+	15, // 7: unibus.v1.PreviewDeletionRequest.settings:type_name -> unibus.v1.RetentionSettings
+	11, // 8: unibus.v1.PreviewDeletionResponse.unfinished:type_name -> unibus.v1.UnfinishedJobs
+	3,  // 9: unibus.v1.SpaceService.GetQuotas:input_type -> unibus.v1.GetQuotasRequest
+	5,  // 10: unibus.v1.SpaceService.SetQuota:input_type -> unibus.v1.SetQuotaRequest
+	7,  // 11: unibus.v1.SpaceService.ListRoomUsage:input_type -> unibus.v1.ListRoomUsageRequest
+	10, // 12: unibus.v1.SpaceService.PreviewDeletion:input_type -> unibus.v1.PreviewDeletionRequest
+	4,  // 13: unibus.v1.SpaceService.GetQuotas:output_type -> unibus.v1.GetQuotasResponse
+	6,  // 14: unibus.v1.SpaceService.SetQuota:output_type -> unibus.v1.SetQuotaResponse
+	9,  // 15: unibus.v1.SpaceService.ListRoomUsage:output_type -> unibus.v1.ListRoomUsageResponse
+	12, // 16: unibus.v1.SpaceService.PreviewDeletion:output_type -> unibus.v1.PreviewDeletionResponse
+	13, // [13:17] is the sub-list for method output_type
+	9,  // [9:13] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_space_proto_init() }
@@ -1000,12 +939,11 @@ func file_unibus_v1_space_proto_init() {
 		return
 	}
 	file_unibus_v1_room_proto_init()
-	file_unibus_v1_signed_proto_init()
 	file_unibus_v1_space_proto_msgTypes[2].OneofWrappers = []any{
 		(*QuotaChange_Room)(nil),
 		(*QuotaChange_RoomsPerUser)(nil),
 	}
-	file_unibus_v1_space_proto_msgTypes[11].OneofWrappers = []any{
+	file_unibus_v1_space_proto_msgTypes[10].OneofWrappers = []any{
 		(*PreviewDeletionRequest_BeforeSequence)(nil),
 		(*PreviewDeletionRequest_BeforeTimeMs)(nil),
 		(*PreviewDeletionRequest_Settings)(nil),
@@ -1016,7 +954,7 @@ func file_unibus_v1_space_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_space_proto_rawDesc), len(file_unibus_v1_space_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   14,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1389,6 +1389,16 @@ pub struct PurgeRoomResponse {
     #[prost(uint64, optional, tag = "2")]
     pub deleted_entries: ::core::option::Option<u64>,
 }
+/// The settings that decide which messages a room keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetentionSettings {
+    /// See RoomPolicy.retention.
+    #[prost(message, optional, tag = "1")]
+    pub retention: ::core::option::Option<RoomRetention>,
+    /// See Room.until_acked.
+    #[prost(bool, tag = "2")]
+    pub until_acked: bool,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod room_service_client {
@@ -16652,16 +16662,6 @@ pub struct ListRoomUsageResponse {
     /// For the next page; empty after the last.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
-}
-/// The settings that decide which messages a room keeps.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RetentionSettings {
-    /// See RoomPolicy.retention.
-    #[prost(message, optional, tag = "1")]
-    pub retention: ::core::option::Option<RoomRetention>,
-    /// See Room.until_acked.
-    #[prost(bool, tag = "2")]
-    pub until_acked: bool,
 }
 /// Asks for the messages that a change would delete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
