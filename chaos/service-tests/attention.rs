@@ -103,6 +103,26 @@ fn workers_of_all_nodes_count_while_they_are_connected_and_entitled() {
 }
 
 #[test]
+fn a_work_queue_is_listed_if_its_jobs_wait_without_a_consumer() {
+    simulate(async {
+        let cluster = start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let create = async |subject| {
+            let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
+            let request = alice.create_request_for(subject, policy, Some(true));
+            alice.service.create_room(&alice.caller, request).await.unwrap().room.unwrap()
+        };
+        create("jobs.empty").await;
+        alice.publish(&create("jobs.in").await, 1, &["job"]).await.unwrap();
+        assert_eq!(listed(&alice.service, &alice.caller).await, "");
+
+        sleep::<SimEnv>(Duration::from_secs(62)).await;
+
+        assert_eq!(listed(&alice.service, &alice.caller).await, "no-worker jobs.in");
+    });
+}
+
+#[test]
 fn the_list_is_bounded_and_counts_the_rest() {
     simulate(async {
         let cluster = start(1).await;

@@ -226,6 +226,9 @@ impl<E: Env> Service<E> {
             survey.add(self.ended_admin_finding(room, &admins)?);
         }
         survey.add(self.stopped_schedule_findings(room, &schedules, quotas)?);
+        if room.row.until_acked && consumers.is_empty() {
+            survey.add(self.no_consumer_finding(room).await);
+        }
         for consumer in consumers {
             survey.add(room.dead_letters_finding(&consumer));
             survey.add(self.closed_jobs_finding(room, &consumer)?);
@@ -233,6 +236,21 @@ impl<E: Env> Service<E> {
             survey.add(self.no_worker_finding(room, consumer, census).await);
         }
         Ok(())
+    }
+
+    /// Reports a work queue without consumers whose oldest job has waited too long.
+    async fn no_consumer_finding(&self, room: &SurveyedRoom) -> Option<Finding> {
+        let mut all = ConsumerBacklog::of(room.shard, room.id, &room.row, Consumer::default());
+        let oldest_ms = timeout::<E, _>(READ_TIMEOUT, self.oldest_unfinished_job_ms(&mut all)).await?.ok()??;
+        let waited_ms = self.shards().log_time_now(room.shard).saturating_sub(oldest_ms);
+        (waited_ms >= NO_WORKER_WARNING_MS).then(|| {
+            let subject = &room.row.subject;
+            let waited = format_rough_duration(waited_ms);
+            let problem = format!("work queue {subject} has jobs and no consumer; the oldest has waited {waited}");
+            let purge = format!("`unibusctl room purge {subject} --before latest`");
+            let remedy = format!("start a worker; if nobody needs the jobs, an admin of the room runs {purge}");
+            room.finding(FindingKind::NoWorker, problem, remedy)
+        })
     }
 
     /// Reports the jobs of a consumer that its workers cannot decrypt, because they are from outside the membership.
