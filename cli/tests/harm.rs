@@ -36,6 +36,18 @@ fn only_a_user_who_may_purge_deletes_jobs_by_skipping_them() {
 }
 
 #[test]
+fn the_remedy_for_another_ordering_key_repeats_no_finished_job() {
+    let dev = Dev::shared();
+    dev.ok("unibusctl room create harm.keyed; unibusctl consumer put harm.keyed w");
+    dev.ok("seq 3 | unibusctl pub harm.keyed --lines; unibusctl consume harm.keyed w --count 2");
+
+    let said = dev.fails("unibusctl consumer put harm.keyed w --key host", &[1, 2]);
+    dev.ok(said.split('`').nth(1).unwrap_or_else(|| panic!("{said}")));
+
+    assert_eq!(dev.ok("unibusctl consume harm.keyed w --until-empty --raw").trim(), "3");
+}
+
+#[test]
 fn a_change_that_deletes_messages_says_how_many_and_asks() {
     let dev = Dev::shared();
     dev.ok("unibusctl room create harm.orders; unibusctl room create harm.queue --retain work");
@@ -47,6 +59,7 @@ fn a_change_that_deletes_messages_says_how_many_and_asks() {
         ("room update harm.orders --retain-age 1s", "5 messages of harm.orders will be deleted"),
         ("room update harm.orders --retain-messages 2", "4 messages of harm.orders will be deleted"),
         ("room update harm.orders --retain work", "2 messages of harm.orders will be deleted"),
+        ("room update harm.orders --retain work", "has 5 messages, and as a work queue it gives those that it keeps"),
         ("room purge harm.orders --before latest", "(not finished: 3 by consumer w)"),
         ("room update harm.queue --retain all --retain-bytes 1", "5 messages of harm.queue"),
         ("consumer reset harm.queue w --to latest", "will skip 5 unfinished jobs"),

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use unibus_client::{ConsumerUpdate, MessageRef};
+use unibus_host::input::text::shell_word;
 use unibus_proto::id::Handle;
 use unibus_proto::limits::{DELIVERIES_MAX, UNACKED_MAX};
 use unibus_proto::subject::Subject;
@@ -11,8 +12,8 @@ use unibus_proto::v1::{Consumer, ConsumerSettings, Rate};
 
 use super::control::{confirm_lost_jobs, explain_skipped_jobs, preview_jobs_before};
 use super::{
-    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find_in_rooms, list_matching_stored_rooms, owner_flag,
-    position_with_filter_error, require_stored_rooms, try_for_whole_filter,
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, find, find_in_rooms, list_matching_stored_rooms,
+    owner_flag, position_with_filter_error, require_stored_rooms, try_for_whole_filter,
 };
 use crate::base::exit::{Failure, Result};
 use crate::base::parse::StartAt;
@@ -186,7 +187,10 @@ async fn put_in_room(
         None => None,
     };
     let put = client.change_ordered_consumer(subject, name, key, settings, start, false).await;
-    let (mut consumer, answer) = put.during(format!("put consumer {name} of {subject}"))?;
+    let (mut consumer, answer) = match put.during(format!("put consumer {name} of {subject}")) {
+        Ok(put) => put,
+        Err(failure) => return Err(advise_on_other_key(selection, subject, key, failure).await),
+    };
     if let Some(rate) = input.rate.filter(|rate| *rate != consumer.rate.unwrap_or_default()) {
         let limited = client.set_consumer_rate(subject, name, rate).await;
         consumer = limited.during(format!("set the rate of consumer {name} of {subject}")).map_err(Failure::partly)?;
@@ -205,6 +209,21 @@ async fn put_in_room(
         cx.hint(format!("next: unibusctl consume {subject} {name}{}", owner_flag(client)));
     }
     Ok(())
+}
+
+/// Gives `failure` the commands that replace a consumer at its position, if it has another ordering key than `key`.
+async fn advise_on_other_key(selection: &ConsumerSelection, subject: &Subject, key: &str, failure: Failure) -> Failure {
+    let ConsumerSelection { client, name, .. } = selection;
+    let has_other_key = |found: &Consumer| !key.is_empty() && found.key_header != key;
+    let Some(found) = find(client, subject, name).await.ok().filter(has_other_key) else { return failure };
+    failure.remedy(format!(
+        "to repeat no finished job, let the workers finish and stop them, deal with the dead letters, and repeat this \
+         command for the current position. Then run `unibusctl consumer remove {subject} {name}{} && unibusctl consumer \
+         put {subject} {name} --key {} --from {}`, with the consumer's other settings",
+        owner_flag(client),
+        shell_word(key),
+        found.acked_to
+    ))
 }
 
 fn report_changed_consumer(

@@ -154,7 +154,7 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
     plan.notes.extend(needless.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
     plan.unresolved.extend(unmet.into_iter().chain(contradictions));
     root::block_root_removals(client, &mut plan).await?;
-    let lockouts = Box::pin(harm::review_room_updates(client, &mut plan, &input.remove)).await?;
+    let access_changes = Box::pin(harm::review_room_updates(client, &mut plan, &input.remove)).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {
         let message = format!(
@@ -167,8 +167,8 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         Remark::Warning(warning) => Some(warning.clone()),
         _ => None,
     }))?;
-    if !input.dry_run && !lockouts.is_empty() {
-        cx.confirm_loss(&lockouts.join("; "), "apply")?;
+    if !input.dry_run && !access_changes.is_empty() {
+        cx.confirm_loss(&access_changes.join("; "), "apply")?;
     }
     let mut rehearsal = match input.dry_run {
         true => {

@@ -1,4 +1,4 @@
-//! Finds out which stored messages a change of a room would delete, and which members it would lock out.
+//! Finds out which stored messages a change of a room would delete or disclose, and which members it would lock out.
 
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_client::{Client, Error, ErrorCode, RoomSettings};
@@ -18,8 +18,8 @@ const PARALLEL_LOOKUPS: usize = 16;
 pub struct Impact {
     /// Says how many stored messages the change deletes, if there are any.
     pub deletion: Option<String>,
-    /// Says how many members may be unable to use the room after the change, if there are any.
-    pub lockout: Option<String>,
+    /// Says how many members may be unable to use the room after the change, or how many messages it opens to them.
+    pub access: Option<String>,
 }
 
 impl Impact {
@@ -37,7 +37,7 @@ impl Impact {
 
         if room.keyrings && wanted.keyrings == Some(false) {
             let programs = list_programs_among_members(client, room).await?;
-            impact.lockout = (!programs.is_empty()).then(|| {
+            impact.access = (!programs.is_empty()).then(|| {
                 format!(
                     "{} may be locked out of {} ({}): a service or agent that has no key store on disk, or uses the Go \
                      SDK, can neither publish to a forward-secret room nor ever read its messages",
@@ -46,14 +46,28 @@ impl Impact {
                     join_first(programs)
                 )
             });
+        } else if until_acked && hides_history(room) && !wanted.policy.share_history {
+            let stored = preview_if_allowed(client, room, Change::BeforeSequence(u64::MAX)).await?;
+            impact.access = stored.filter(|stored| stored.messages > 0).map(|stored| {
+                format!(
+                    "{} has {}, and as a work queue it gives those that it keeps to members who have joined later",
+                    room.subject,
+                    count(stored.messages, "message")
+                )
+            });
         }
         Ok(impact)
     }
 
     /// Returns the whole harm as one sentence, or `None` for a harmless change.
     pub fn consequence(self) -> Option<String> {
-        self.deletion.into_iter().chain(self.lockout).reduce(|deletion, lockout| format!("{deletion}; {lockout}"))
+        self.deletion.into_iter().chain(self.access).reduce(|deletion, access| format!("{deletion}; {access}"))
     }
+}
+
+/// Returns whether a room keeps the keyrings of its messages from later members.
+fn hides_history(room: &Room) -> bool {
+    room.keyrings && !room.until_acked && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history)
 }
 
 /// Returns whether `settings` delete by any rule that is stricter than the room's own.
