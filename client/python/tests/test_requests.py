@@ -107,6 +107,36 @@ def test_a_generator_streams_its_answer_to_a_thread(bus: Bus) -> None:
         service.join()
 
 
+async def answer_in_words(room):
+    async def spell(request):
+        for word in request.body.split():
+            yield word.upper() + b" "
+
+    await room.serve(spell)
+
+
+async def print_answer(room):
+    async for part in room.call_in_parts("one two three", timeout=60):
+        print(part.decode(), end="", flush=True)
+
+
+def test_the_guide_streams_its_words(bus: Bus, capsys: pytest.CaptureFixture[str]) -> None:
+    room = bus.ensure_room("rpc.parts.words", stored=False)
+    room.add_member("bob")
+
+    async def main() -> None:
+        async with unibus.connect("bob") as other:
+            opened = await other.room(room.subject)
+            serving = asyncio.create_task(answer_in_words(opened))
+            await print_answer(opened)
+            serving.cancel()
+            await asyncio.wait([serving])
+
+    asyncio.run(main())
+
+    assert capsys.readouterr().out == "ONE TWO THREE "
+
+
 def test_an_endless_generator_is_ended_at_the_limit_of_an_answer(bus: Bus) -> None:
     subject = bus.ensure_room("rpc.parts.endless", stored=False).subject
 
