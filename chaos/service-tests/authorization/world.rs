@@ -191,6 +191,7 @@ impl World {
             "PolicyService" if method == "SetPolicy" => {
                 SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
             }
+            "SpaceService" if method == "PreviewDeletion" => self.room_request(method, caller, object).await,
             "SpaceService" if method == "SetQuota" => {
                 SetQuotaRequest { request_id: unique(16), change: Some(QuotaChange::rooms_per_user(0)) }.encode_to_vec()
             }

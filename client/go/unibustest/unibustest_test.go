@@ -62,7 +62,7 @@ func TestARequestOnAnOpenLineBlamesNoServiceForAnOutage(t *testing.T) {
 		}
 	}
 
-	request(unibus.ErrOverloaded)
+	request(unibus.ErrNoReplier)
 	cluster.StopNode(t)
 	request(unibus.ErrUnreachable)
 }

@@ -230,7 +230,7 @@ def test_a_misplaced_bundle_and_an_unshared_consumer_are_explained(unibus_sandbo
     room = unibus_sandbox.connect().ensure_room(unibus_sandbox.subject("jobs"))
     room.add_member(unibus_sandbox.user("bob"))
     room.consumer("w").ensure()
-    with raises("CONSUMER_NOT_FOUND", "shared with this user"):
+    with raises("FORBIDDEN", "--share"):
         unibus_sandbox.connect("bob").consumer(room.subject, "w", owner=unibus_sandbox.user()).backlog()
 
 

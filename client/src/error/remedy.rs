@@ -233,7 +233,8 @@ mod tests {
         assert_eq!(pending.refusal(), Some(Refusal::KeyPending));
         assert_eq!((pending.code, pending.retry()), (ErrorCode::Forbidden, Retry::AfterRepair));
         let remedy = pending.remedy().unwrap_or_default();
-        assert!(remedy.contains("room member share") && remedy.contains("UNIBUS_KEY_STORE"), "{remedy}");
+        assert!(remedy.contains("again later") && remedy.contains("UNIBUS_KEY_STORE"), "{remedy}");
+        assert!(unreadable(Refusal::NotShared).remedy().is_some_and(|remedy| remedy.contains("room member share")));
         let forged = unreadable(Refusal::Forged);
         assert_eq!((forged.code, forged.retry()), (ErrorCode::Corrupt, Retry::Never));
         assert_eq!(Error::new(ErrorCode::Corrupt, "block 7 [FORGED]").refusal(), None);
