@@ -283,7 +283,7 @@ fn an_invited_worker_reads_the_jobs_that_wait_in_a_work_queue() {
 
     node.ok("join <token");
 
-    assert_eq!(node.ok("--profile bob sub jobs --from earliest --until-end --raw"), "one\ntwo\n");
+    assert_eq!(node.ok("--profile bob sub jobs --from earliest --until-end --lines"), "one\ntwo\n");
 }
 
 #[test]
