@@ -8,6 +8,7 @@ use futures::future::ready;
 use parking_lot::Mutex;
 use unibus_client::{Backlog, ConsumerSetup, Job, JobError, RoomSettings, internal};
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::preview_deletion_request::Change;
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy, RoomRetention, RoomRole};
 
 use super::jobs::DELETION_LAG;
@@ -89,6 +90,7 @@ impl World {
             application.check_accounted(&Box::pin(admin.backlog(application.subject.as_str(), CONSUMER)).await?)?;
         }
 
+        Box::pin(self.preview_purge(&application)).await?;
         Box::pin(self.deploy_worker(&mut application)).await?;
         Box::pin(self.open_history(&mut application)).await?;
         Box::pin(self.deploy_worker(&mut application)).await?;
@@ -127,6 +129,19 @@ impl World {
         let admin = self.bus(User::Ada);
         admin.client().update_room_with(&application.subject, |before| change(before.policy)).await?;
         sleep(DELETION_LAG).await;
+        Ok(())
+    }
+
+    /// Checks that the question before a purge would count every job that has not run.
+    async fn preview_purge(&self, application: &Application) -> Checked {
+        let admin = self.bus(User::Ada);
+        let room = self.room_id(&admin, application.subject.as_str()).await?;
+        let preview = admin.client().preview_deletion(room, Change::BeforeSequence(u64::MAX)).await?;
+
+        let published = u64::from(application.published);
+        let unrun = published - application.ran.lock().len() as u64;
+        let fewest = if application.is_queue { unrun } else { published };
+        ensure!(Counts, (fewest..=published).contains(&preview.messages), "{preview:?} for {published} jobs");
         Ok(())
     }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use futures::channel::oneshot;
 use unibus_client::{Comparison, Error, ErrorCode, MessageId, internal};
+use unibus_proto::id::RoomId;
+use unibus_proto::v1::Room;
 
 use super::publish::{file_content, unkeyed_message};
 use crate::coverage::api;
@@ -34,7 +36,13 @@ fn id_of(content: Content) -> MessageId {
     MessageId::new(format!("{content:?}"))
 }
 
-async fn send(bus: &Bus, place: Place, content: Content, id: MessageId, all: &[Sent]) -> Result<Answer, Error> {
+async fn send(
+    bus: &Bus,
+    (place, room_id): (Place, RoomId),
+    content: Content,
+    id: MessageId,
+    all: &[Sent],
+) -> Result<Answer, Error> {
     let number = all[0].number;
     let name = number.to_string();
     match content {
@@ -65,7 +73,12 @@ async fn send(bus: &Bus, place: Place, content: Content, id: MessageId, all: &[S
             let (done, answer) = oneshot::channel();
             let publication = unkeyed_message(number).with_id(id).with_delay(DELAY);
             let done = move |answer| drop(done.send(answer));
-            internal::queue_message(bus, place.name(), publication, None, |_, message| Ok(message), done);
+            // As the handle of a room does in Python, this makes the outbox leave an earlier room of the subject.
+            let for_room = move |room: &Room, message| match room.room_id == room_id.to_bytes() {
+                true => Ok(message),
+                false => Err(Error::new(ErrorCode::RoomClosed, "the subject names another room")),
+            };
+            internal::queue_message(bus, place.name(), publication, None, for_room, done);
             let (ack, content) = answer.await.expect("an outbox answers every message")?;
             Ok(Answer { sequences: Vec::new(), is_skipped: ack.duplicate, content, is_compared_later: false })
         }
@@ -90,16 +103,18 @@ impl World {
             return Ok(false);
         }
         let bus = self.bus(user);
+        let room_id = self.model.room(place).id;
         self.ask(user, Wish::Write(place.name().into()));
         let began = now();
         let room = self.model.room(place);
         let earlier: Option<Vec<_>> =
             room.ids.get(&(user, content)).map(|numbers| numbers.iter().map(|it| room.messages[it].clone()).collect());
         let all = earlier.clone().unwrap_or_else(|| self.compose_content(user, place, content));
-        let answer = match self.site.insist(async || send(&bus, place, content, id_of(content), &all).await).await {
-            Ok(answer) => answer,
-            Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
-        };
+        let answer =
+            match self.site.insist(async || send(&bus, (place, room_id), content, id_of(content), &all).await).await {
+                Ok(answer) => answer,
+                Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
+            };
 
         // A first attempt is skipped too if its answer was lost. No room of a walk has enough ids to forget any early.
         let is_right = match answer.content {
@@ -134,8 +149,9 @@ impl World {
     /// The other content stays out of the model, so no reader may find it.
     async fn send_other_content(&mut self, user: User, place: Place, content: Content, id: MessageId) -> Checked<bool> {
         let bus = self.bus(user);
+        let room_id = self.model.room(place).id;
         let other = self.compose_content(user, place, content);
-        let answer = self.site.insist(async || send(&bus, place, content, id.clone(), &other).await).await;
+        let answer = self.site.insist(async || send(&bus, (place, room_id), content, id.clone(), &other).await).await;
         self.audit(place).await?;
 
         let room = &self.model.rooms[&place];
