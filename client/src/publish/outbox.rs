@@ -205,6 +205,7 @@ struct Command {
     queued_at: Duration,
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly every command is a message, which a box would allocate")]
 enum Action {
     Publish(QueuedMessage),
     /// Asks for a handle to the publisher.

@@ -309,7 +309,7 @@ impl<E: Env> Service<E> {
                     ..ConsumerPut::default()
                 })
             };
-            match self.shards().propose_and_see(target.permit.shard, command).await.map_err(Failure::from) {
+            match self.shards().propose_and_see(target.permit.shard, command).await {
                 Err(failure) if !matches!(failure.code, ErrorCode::ConsumerNotFound | ErrorCode::RoomNotFound) => {
                     Err(failure)
                 }
