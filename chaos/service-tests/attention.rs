@@ -105,7 +105,7 @@ fn workers_of_all_nodes_count_while_they_are_connected_and_entitled() {
 #[test]
 fn a_work_queue_is_listed_if_its_jobs_wait_without_a_consumer() {
     simulate(async {
-        let cluster = start(1).await;
+        let cluster = start(3).await;
         let alice = cluster.user("alice", 1).await;
         let create = async |subject| {
             let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };

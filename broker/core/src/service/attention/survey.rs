@@ -240,7 +240,10 @@ impl<E: Env> Service<E> {
 
     /// Reports a work queue without consumers whose oldest job has waited too long.
     async fn no_consumer_finding(&self, room: &SurveyedRoom) -> Option<Finding> {
-        let mut all = ConsumerBacklog::of(room.shard, room.id, &room.row, Consumer::default());
+        // Any stored entry may be a job.
+        let undelivered = room.row.next_sequence.saturating_sub(room.row.floor);
+        let mut all =
+            ConsumerBacklog::of(room.shard, room.id, &room.row, Consumer { undelivered, ..Consumer::default() });
         let oldest_ms = timeout::<E, _>(READ_TIMEOUT, self.oldest_unfinished_job_ms(&mut all)).await?.ok()??;
         let waited_ms = self.shards().log_time_now(room.shard).saturating_sub(oldest_ms);
         (waited_ms >= NO_WORKER_WARNING_MS).then(|| {
