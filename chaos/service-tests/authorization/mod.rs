@@ -134,7 +134,12 @@ fn a_room_that_one_may_not_read_answers_byte_for_byte_as_one_that_is_not_there()
         for line in hidden {
             for caller in SIGNED_IN {
                 // An admin of the cluster may purge or certify every room.
-                let for_admins = ["RoomService/PurgeRoom", "ErasureService/BeginWipe", "TrustService/GetRoomCreation"];
+                let for_admins = [
+                    "RoomService/PurgeRoom",
+                    "SpaceService/PreviewDeletion",
+                    "ErasureService/BeginWipe",
+                    "TrustService/GetRoomCreation",
+                ];
                 if caller == "clu-adm" && for_admins.contains(&line.rpc) {
                     continue;
                 }
