@@ -13,7 +13,7 @@ use unibus_proto::feature::{BASE_LEVEL, FEATURE_LEVEL, FIRST_LEVEL};
 use unibus_proto::id::GroupId;
 use unibus_proto::log::{FeatureLevel, proposal::Command};
 use unibus_proto::v1::NodeStatus;
-use unibus_raft_store::env::{Env, sleep};
+use unibus_raft_store::env::{Env, Instant, now, sleep};
 
 use crate::service::Service;
 
@@ -21,6 +21,8 @@ use crate::service::Service;
 const BASE_RAISE_PAUSE: Duration = Duration::from_millis(50);
 /// Pause between two attempts to reach a later level. Nodes exchange their status each second.
 const RAISE_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum time for which a sign-in waits for a raise. It covers an exchange of statuses and two attempts.
+const RAISE_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// The advice for a cluster whose feature level is held.
 pub(in crate::service) const END_HOLD_REMEDY: &str = "to finish the upgrade for good, restart those nodes one at a \
@@ -54,6 +56,21 @@ impl<E: Env> Service<E> {
             sleep::<E>(if is_serving { RAISE_PAUSE } else { BASE_RAISE_PAUSE }).await;
         }
         Ok(())
+    }
+
+    /// Waits while the cluster is about to reach this version's level, without which new clients refuse it. A node that
+    /// has only just started expects that from the peers that it has not heard yet.
+    pub(in crate::service) async fn wait_for_imminent_raise(&self) {
+        let began = now::<E>();
+        while self.shards().served_level() < FEATURE_LEVEL && began.elapsed() < RAISE_WAIT_MAX {
+            let is_starting = self.inner.started.elapsed() < RAISE_WAIT_MAX;
+            let agrees =
+                |node: &NodeStatus| if node.reachable { node.feature_level >= FEATURE_LEVEL } else { is_starting };
+            if !self.status().nodes.iter().all(agrees) {
+                return;
+            }
+            sleep::<E>(BASE_RAISE_PAUSE).await;
+        }
     }
 
     /// Raises meta to `supported`, and then each shard to the level of meta.

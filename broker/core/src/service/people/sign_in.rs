@@ -230,6 +230,7 @@ impl<E: Env> Service<E> {
         let signatures = claims.signatures.iter().find(|signature| own(signature)).cloned().into_iter().collect();
         let mut claims = Signed { r#type: TokenClaims::TYPE.into(), payload: claims.payload.clone(), signatures };
         claims.add_signature::<TokenClaims>(parts.identity.cluster, &self.sign_key().await?);
+        self.wait_for_imminent_raise().await;
         Ok(SignInResponse {
             token: Some(Token { claims: Some(claims) }),
             topology: self.topology().encode_to_vec().into(),
