@@ -101,6 +101,14 @@ fn an_outbox_follows_its_subject_to_a_new_room_but_not_into_plaintext() {
             assert_eq!(vault.send("secret").await.unwrap_err().code, ErrorCode::RoomClosed);
         }
         assert_eq!(bus.room("vault").await.unwrap().head, 0);
+
+        // The bus still has the publisher of the encrypted room, to which this outbox has sent nothing.
+        node.ok("room create safe");
+        bus.outbox("safe").unwrap().send("secret").await.unwrap();
+        node.ok("room remove safe --yes");
+        node.ok("room create safe --plaintext");
+        bus.outbox("safe").unwrap().send("public").await.unwrap();
+        assert_eq!(bodies(&bus, "safe").await, ["public"]);
     });
 }
 

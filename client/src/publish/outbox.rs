@@ -453,8 +453,7 @@ impl Draft {
         match &self.target {
             Target::Room(prepare) => publication.message = prepare(room, publication.message)?,
             Target::Subject { was_encrypted } => {
-                let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
-                if was_encrypted.fetch_or(is_encrypted, Ordering::Relaxed) && !is_encrypted {
+                if was_encrypted.load(Ordering::Relaxed) && !is_encrypted(room) {
                     let message = format!(
                         "publish to {}: the encrypted room was removed, and a plaintext room has its subject now; \
                          nothing was sent. To use that room, get another outbox from the bus",
@@ -466,6 +465,17 @@ impl Draft {
         }
         Ok(publication)
     }
+
+    /// Records that the message has gone to `room`.
+    fn note_room(&self, room: &Room) {
+        if let Target::Subject { was_encrypted } = &self.target {
+            was_encrypted.fetch_or(is_encrypted(room), Ordering::Relaxed);
+        }
+    }
+}
+
+fn is_encrypted(room: &Room) -> bool {
+    room.policy.is_some_and(|policy| policy.encrypt)
 }
 
 async fn submit(publisher: &mut RoomPublisher, mut publication: Publication) -> Result<CheckedFuture, Error> {
@@ -496,6 +506,11 @@ async fn pass_answers_on(
             Err(error) => Err(error),
         };
         let is_unstored = answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
+        // The queue's publisher may be that of a room which was gone before the caller got its outbox.
+        let is_gone = |error: &Error| matches!(error.code, ErrorCode::RoomClosed | ErrorCode::RoomNotFound);
+        if !answer.as_ref().is_err_and(is_gone) {
+            message.draft.note_room(publisher.room());
+        }
         if !is_unstored {
             // Sent again, the earlier messages would follow this one.
             resends.drain(..).for_each(|(message, _, error)| message.reply.send(Err(error)));
