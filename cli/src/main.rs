@@ -29,7 +29,12 @@ use crate::terminal::args::{self, Cli, Command, GateCommand};
 use crate::terminal::commands;
 use crate::terminal::supervisor::watchdog;
 
+/// Messages are allocated in one thread and freed in another, for which glibc's allocator takes locks.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
+    base::os::allow_huge_pages();
     if std::env::args_os().skip(1).eq([watchdog::ARGUMENT]) {
         return watchdog::main();
     }

@@ -56,6 +56,13 @@ pub fn set_process_name(name: &str) {
     drop(fs::write("/proc/self/comm", name));
 }
 
+/// Allows transparent huge pages again. mimalloc has disabled them, and the commands that this program starts would
+/// inherit that. This has no effect outside Linux.
+pub fn allow_huge_pages() {
+    #[cfg(target_os = "linux")]
+    rustix::thread::disable_transparent_huge_pages(false).ok();
+}
+
 /// Makes this process a subreaper, which becomes the parent of its orphaned descendants. Returns true if that succeeded
 /// and [`children`] can list them.
 #[cfg(target_os = "linux")]

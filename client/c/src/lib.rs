@@ -4,6 +4,7 @@
 //! functions, which the Python package uses, and `node` exposes it to Node.js. `blocking` has simpler C functions that
 //! wait for their results.
 
+mod allocator;
 mod blocking;
 mod engine;
 mod node;

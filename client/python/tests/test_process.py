@@ -24,6 +24,16 @@ def test_importing_starts_no_thread_and_loads_no_library():
     assert output_of(source) == "1 False\n"
 
 
+def test_the_library_leaves_the_huge_pages_of_its_host_alone():
+    source = """
+        setting = lambda: [line for line in open("/proc/self/status") if line.startswith("THP_enabled")]
+        before = setting()
+        unibus._library.load()
+        print(setting() == before)
+    """
+    assert output_of(source) == "True\n"
+
+
 @pytest.mark.parametrize(
     ("source", "expected"),
     [
