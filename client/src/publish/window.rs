@@ -351,7 +351,11 @@ impl Window {
             if error.outcome == Outcome::Unknown {
                 self.mark_maybe_stored(&sent);
             }
-            return if sent.is_superseded { NextAction::Continue } else { self.handle_request_failure(error) };
+            let action = if sent.is_superseded { NextAction::Continue } else { self.handle_request_failure(error) };
+            if matches!(action, NextAction::Fatal(_)) {
+                self.forget_requests_after_gap(sent.first);
+            }
+            return action;
         }
         self.limit.note_answer(sent.bytes_in_flight, self.round_trip);
         let mut verdict = NextAction::Continue;
@@ -392,6 +396,15 @@ impl Window {
             ));
         }
         verdict
+    }
+
+    /// Forgets the requests after the refused message `number`, unless another attempt may have stored that message.
+    /// The nodes accept no number after a gap, so the messages of those requests are not in doubt.
+    fn forget_requests_after_gap(&mut self, number: u64) {
+        let is_in_flight = self.sent.values().any(|sent| (sent.first..sent.first + sent.count).contains(&number));
+        if !is_in_flight && self.slot(number).is_some_and(|slot| !slot.maybe_stored && slot.result.is_none()) {
+            self.sent.retain(|_, sent| sent.first < number);
+        }
     }
 
     fn has_unanswered(&mut self, sent: &SentRequest) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, oneshot};
-use unibus_proto::v1::{PublishOutcome, Stored};
+use unibus_proto::v1::{Failure, PublishOutcome, Stored};
 
 use super::*;
 
@@ -273,4 +273,27 @@ fn a_request_ends_where_the_time_to_live_changes_and_leaves_at_once() {
 
     // Later messages can still join the last one.
     assert_eq!(requests, [(2, 0), (1, 7), (1, 9)]);
+}
+
+#[test]
+fn a_request_behind_a_refused_one_is_in_doubt_only_if_that_one_is() {
+    for (is_first_in_doubt, expected) in [(false, Outcome::None), (true, Outcome::Unknown)] {
+        let mut window = Window::new(1);
+        let mut answers = [push_one(&mut window, None), push_one(&mut window, None)];
+        if is_first_in_doubt {
+            window.note_sent(0, 1, 1, NOW);
+            window.handle_connection_loss();
+        }
+        window.note_sent(1, 1, 1, NOW);
+        window.note_sent(2, 2, 1, NOW);
+
+        let failure = Failure { code: "ROOM_CLOSED".into(), outcome: "none".into(), ..Failure::default() };
+        let response = PublishResponse { failure: Some(failure), ..PublishResponse::default() };
+        let NextAction::Fatal(error) = window.apply_response(1, &response, NOW) else { panic!("not fatal") };
+        window.fail_all(&error);
+
+        for answer in &mut answers {
+            assert_eq!(answer.try_recv().expect("an answer").unwrap_err().outcome, expected);
+        }
+    }
 }
