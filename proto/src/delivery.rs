@@ -82,6 +82,13 @@ impl ChunkWriter {
         self.0.put_slice(rest);
     }
 
+    /// Encodes and appends a [`Delivery`] that is no part of a blob.
+    pub fn encode(&mut self, delivery: &Delivery) {
+        let length = delivery.encoded_len();
+        self.0.reserve(1 + encoded_len_varint(length as u64) + length);
+        encoding::message::encode(DELIVERIES_FIELD, delivery, &mut self.0);
+    }
+
     /// Returns the number of bytes written so far.
     pub fn bytes(&self) -> usize {
         self.0.len()

@@ -39,6 +39,8 @@ const (
 	Settlement_OUTCOME_RELEASE Settlement_Outcome = 5
 	// If it waits for another delivery, deliver it now; otherwise change nothing.
 	Settlement_OUTCOME_DUE Settlement_Outcome = 6
+	// Like OUTCOME_IN_PROGRESS, and a handler has begun: the delivery counts even if it was prefetched.
+	Settlement_OUTCOME_BEGUN Settlement_Outcome = 7
 )
 
 // Enum value maps for Settlement_Outcome.
@@ -51,6 +53,7 @@ var (
 		4: "OUTCOME_IN_PROGRESS",
 		5: "OUTCOME_RELEASE",
 		6: "OUTCOME_DUE",
+		7: "OUTCOME_BEGUN",
 	}
 	Settlement_Outcome_value = map[string]int32{
 		"OUTCOME_UNSPECIFIED": 0,
@@ -60,6 +63,7 @@ var (
 		"OUTCOME_IN_PROGRESS": 4,
 		"OUTCOME_RELEASE":     5,
 		"OUTCOME_DUE":         6,
+		"OUTCOME_BEGUN":       7,
 	}
 )
 
@@ -1387,16 +1391,22 @@ type FetchRequest struct {
 	// With `fetch_id`: each delivery counts without a confirmation, and only a retry with the same id is free. For
 	// callers that pass the messages on, and cannot tell whether they arrive.
 	Confirmed bool `protobuf:"varint,7,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
-	// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
-	// not count, and the consumer grants no prefetch until it has delivered them again.
+	// Number of messages among `count_max` that will wait for a free handler. If the answer has such messages, all its
+	// messages are prefetched: if their time runs out before OUTCOME_BEGUN, their delivery does not count. The consumer
+	// grants no prefetch while a message's time has run out, if it has a rate, or if its `deliveries_max` is 1.
 	Prefetch uint32 `protobuf:"varint,8,opt,name=prefetch,proto3" json:"prefetch,omitempty"`
 	// A random id that all fetches of one worker share, so that they count together towards its half of `unacked_max`.
 	// 0 = this fetch is a worker of its own.
 	WorkerId uint64 `protobuf:"fixed64,9,opt,name=worker_id,json=workerId,proto3" json:"worker_id,omitempty"`
 	// The caller acts for somebody with fewer rights, so its role as an admin of the room does not count.
 	WithoutAdminRights bool `protobuf:"varint,10,opt,name=without_admin_rights,json=withoutAdminRights,proto3" json:"without_admin_rights,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Up to 256 results of earlier messages, as in AckRequest. They are recorded first, in the same commit. A fetch with
+	// results ignores `wait_ms` and does not wait, and its empty answer does not prove that no message is ready.
+	Settlements []*Settlement `protobuf:"bytes,11,rep,name=settlements,proto3" json:"settlements,omitempty"`
+	// FetchResponse.history of the messages in `settlements`, as in AckRequest.
+	History       *uint64 `protobuf:"fixed64,12,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
@@ -1499,6 +1509,20 @@ func (x *FetchRequest) GetWithoutAdminRights() bool {
 	return false
 }
 
+func (x *FetchRequest) GetSettlements() []*Settlement {
+	if x != nil {
+		return x.Settlements
+	}
+	return nil
+}
+
+func (x *FetchRequest) GetHistory() uint64 {
+	if x != nil && x.History != nil {
+		return *x.History
+	}
+	return 0
+}
+
 // The delivered messages; empty if there were none in time.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1520,7 +1544,9 @@ type FetchResponse struct {
 	// Identifies this delivery of the messages, for Settlement.lease_id.
 	LeaseId uint64 `protobuf:"varint,12,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	// Consumer.key_header.
-	KeyHeader     string `protobuf:"bytes,13,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
+	KeyHeader string `protobuf:"bytes,13,opt,name=key_header,json=keyHeader,proto3" json:"key_header,omitempty"`
+	// AckResponse.lost for FetchRequest.settlements. Also set without messages.
+	Lost          []*SequenceRange `protobuf:"bytes,14,rep,name=lost,proto3" json:"lost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1616,6 +1642,13 @@ func (x *FetchResponse) GetKeyHeader() string {
 		return x.KeyHeader
 	}
 	return ""
+}
+
+func (x *FetchResponse) GetLost() []*SequenceRange {
+	if x != nil {
+		return x.Lost
+	}
+	return nil
 }
 
 // Reports the results of messages.
@@ -2772,7 +2805,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x15RemoveConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x18\n" +
-	"\x16RemoveConsumerResponse\"\xc1\x02\n" +
+	"\x16RemoveConsumerResponse\"\xa5\x03\n" +
 	"\fFetchRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
@@ -2784,7 +2817,11 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\bprefetch\x18\b \x01(\rR\bprefetch\x12\x1b\n" +
 	"\tworker_id\x18\t \x01(\x06R\bworkerId\x120\n" +
 	"\x14without_admin_rights\x18\n" +
-	" \x01(\bR\x12withoutAdminRights\"\xb1\x02\n" +
+	" \x01(\bR\x12withoutAdminRights\x127\n" +
+	"\vsettlements\x18\v \x03(\v2\x15.unibus.v1.SettlementR\vsettlements\x12\x1d\n" +
+	"\ahistory\x18\f \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	"\n" +
+	"\b_history\"\xdf\x02\n" +
 	"\rFetchResponse\x12.\n" +
 	"\x05batch\x18\x01 \x01(\v2\x18.unibus.v1.DeliveryBatchR\x05batch\x12\x1e\n" +
 	"\n" +
@@ -2798,7 +2835,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x06missed\x18\v \x01(\x04R\x06missed\x12\x19\n" +
 	"\blease_id\x18\f \x01(\x04R\aleaseId\x12\x1d\n" +
 	"\n" +
-	"key_header\x18\r \x01(\tR\tkeyHeaderB\n" +
+	"key_header\x18\r \x01(\tR\tkeyHeader\x12,\n" +
+	"\x04lost\x18\x0e \x03(\v2\x18.unibus.v1.SequenceRangeR\x04lostB\n" +
 	"\n" +
 	"\b_history\"\x84\x03\n" +
 	"\n" +
@@ -2821,7 +2859,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\b_history\"C\n" +
 	"\rFailureReason\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xe6\x02\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\xf9\x02\n" +
 	"\n" +
 	"Settlement\x12%\n" +
 	"\x0efirst_sequence\x18\x01 \x01(\x04R\rfirstSequence\x12\x14\n" +
@@ -2829,7 +2867,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\aoutcome\x18\x03 \x01(\x0e2\x1d.unibus.v1.Settlement.OutcomeR\aoutcome\x12\x19\n" +
 	"\bdelay_ms\x18\x04 \x01(\x04R\adelayMs\x12\x14\n" +
 	"\x05waits\x18\x05 \x01(\bR\x05waits\x12\x19\n" +
-	"\blease_id\x18\x06 \x01(\x04R\aleaseId\"\x95\x01\n" +
+	"\blease_id\x18\x06 \x01(\x04R\aleaseId\"\xa8\x01\n" +
 	"\aOutcome\x12\x17\n" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vOUTCOME_ACK\x10\x01\x12\x0f\n" +
@@ -2837,7 +2875,8 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\fOUTCOME_TERM\x10\x03\x12\x17\n" +
 	"\x13OUTCOME_IN_PROGRESS\x10\x04\x12\x13\n" +
 	"\x0fOUTCOME_RELEASE\x10\x05\x12\x0f\n" +
-	"\vOUTCOME_DUE\x10\x06\"r\n" +
+	"\vOUTCOME_DUE\x10\x06\x12\x11\n" +
+	"\rOUTCOME_BEGUN\x10\a\"r\n" +
 	"\vAckResponse\x125\n" +
 	"\tset_aside\x18\x01 \x03(\v2\x18.unibus.v1.SequenceRangeR\bsetAside\x12,\n" +
 	"\x04lost\x18\x02 \x03(\v2\x18.unibus.v1.SequenceRangeR\x04lost\"\xd9\x02\n" +
@@ -2998,49 +3037,51 @@ var file_unibus_v1_consumer_proto_depIdxs = []int32{
 	14, // 11: unibus.v1.ListDeadResponse.messages:type_name -> unibus.v1.DeadMessage
 	33, // 12: unibus.v1.RemoveConsumerRequest.room:type_name -> unibus.v1.RoomRef
 	33, // 13: unibus.v1.FetchRequest.room:type_name -> unibus.v1.RoomRef
-	35, // 14: unibus.v1.FetchResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	33, // 15: unibus.v1.AckRequest.room:type_name -> unibus.v1.RoomRef
-	21, // 16: unibus.v1.AckRequest.settlements:type_name -> unibus.v1.Settlement
-	20, // 17: unibus.v1.AckRequest.reasons:type_name -> unibus.v1.FailureReason
-	0,  // 18: unibus.v1.Settlement.outcome:type_name -> unibus.v1.Settlement.Outcome
-	5,  // 19: unibus.v1.AckResponse.set_aside:type_name -> unibus.v1.SequenceRange
-	5,  // 20: unibus.v1.AckResponse.lost:type_name -> unibus.v1.SequenceRange
-	3,  // 21: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
-	4,  // 22: unibus.v1.FilterConsumer.rate:type_name -> unibus.v1.Rate
-	3,  // 23: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
-	7,  // 24: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
-	4,  // 25: unibus.v1.ConsumerChange.rate:type_name -> unibus.v1.Rate
-	1,  // 26: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
-	24, // 27: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
-	23, // 28: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
-	33, // 29: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
-	2,  // 30: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
-	6,  // 31: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
-	8,  // 32: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
-	10, // 33: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
-	12, // 34: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
-	15, // 35: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
-	17, // 36: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
-	19, // 37: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
-	25, // 38: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
-	27, // 39: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
-	29, // 40: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
-	31, // 41: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
-	9,  // 42: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
-	11, // 43: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
-	13, // 44: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
-	16, // 45: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
-	18, // 46: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
-	22, // 47: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
-	26, // 48: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
-	28, // 49: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
-	30, // 50: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
-	32, // 51: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
-	42, // [42:52] is the sub-list for method output_type
-	32, // [32:42] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	21, // 14: unibus.v1.FetchRequest.settlements:type_name -> unibus.v1.Settlement
+	35, // 15: unibus.v1.FetchResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	5,  // 16: unibus.v1.FetchResponse.lost:type_name -> unibus.v1.SequenceRange
+	33, // 17: unibus.v1.AckRequest.room:type_name -> unibus.v1.RoomRef
+	21, // 18: unibus.v1.AckRequest.settlements:type_name -> unibus.v1.Settlement
+	20, // 19: unibus.v1.AckRequest.reasons:type_name -> unibus.v1.FailureReason
+	0,  // 20: unibus.v1.Settlement.outcome:type_name -> unibus.v1.Settlement.Outcome
+	5,  // 21: unibus.v1.AckResponse.set_aside:type_name -> unibus.v1.SequenceRange
+	5,  // 22: unibus.v1.AckResponse.lost:type_name -> unibus.v1.SequenceRange
+	3,  // 23: unibus.v1.FilterConsumer.settings:type_name -> unibus.v1.ConsumerSettings
+	4,  // 24: unibus.v1.FilterConsumer.rate:type_name -> unibus.v1.Rate
+	3,  // 25: unibus.v1.ConsumerChange.settings:type_name -> unibus.v1.ConsumerSettings
+	7,  // 26: unibus.v1.ConsumerChange.sharing:type_name -> unibus.v1.Sharing
+	4,  // 27: unibus.v1.ConsumerChange.rate:type_name -> unibus.v1.Rate
+	1,  // 28: unibus.v1.ChangeFilterRequest.kind:type_name -> unibus.v1.ChangeFilterRequest.Kind
+	24, // 29: unibus.v1.ChangeFilterRequest.change:type_name -> unibus.v1.ConsumerChange
+	23, // 30: unibus.v1.ListFiltersResponse.consumers:type_name -> unibus.v1.FilterConsumer
+	33, // 31: unibus.v1.ExplainDeliveryRequest.room:type_name -> unibus.v1.RoomRef
+	2,  // 32: unibus.v1.ExplainDeliveryResponse.state:type_name -> unibus.v1.ExplainDeliveryResponse.State
+	6,  // 33: unibus.v1.ExplainDeliveryResponse.consumer:type_name -> unibus.v1.Consumer
+	8,  // 34: unibus.v1.ConsumerService.PutConsumer:input_type -> unibus.v1.PutConsumerRequest
+	10, // 35: unibus.v1.ConsumerService.ListConsumers:input_type -> unibus.v1.ListConsumersRequest
+	12, // 36: unibus.v1.ConsumerService.ListDead:input_type -> unibus.v1.ListDeadRequest
+	15, // 37: unibus.v1.ConsumerService.RemoveConsumer:input_type -> unibus.v1.RemoveConsumerRequest
+	17, // 38: unibus.v1.ConsumerService.Fetch:input_type -> unibus.v1.FetchRequest
+	19, // 39: unibus.v1.ConsumerService.Ack:input_type -> unibus.v1.AckRequest
+	25, // 40: unibus.v1.WorkService.ChangeFilter:input_type -> unibus.v1.ChangeFilterRequest
+	27, // 41: unibus.v1.WorkService.ListFilters:input_type -> unibus.v1.ListFiltersRequest
+	29, // 42: unibus.v1.WorkService.FindWork:input_type -> unibus.v1.FindWorkRequest
+	31, // 43: unibus.v1.WorkService.ExplainDelivery:input_type -> unibus.v1.ExplainDeliveryRequest
+	9,  // 44: unibus.v1.ConsumerService.PutConsumer:output_type -> unibus.v1.PutConsumerResponse
+	11, // 45: unibus.v1.ConsumerService.ListConsumers:output_type -> unibus.v1.ListConsumersResponse
+	13, // 46: unibus.v1.ConsumerService.ListDead:output_type -> unibus.v1.ListDeadResponse
+	16, // 47: unibus.v1.ConsumerService.RemoveConsumer:output_type -> unibus.v1.RemoveConsumerResponse
+	18, // 48: unibus.v1.ConsumerService.Fetch:output_type -> unibus.v1.FetchResponse
+	22, // 49: unibus.v1.ConsumerService.Ack:output_type -> unibus.v1.AckResponse
+	26, // 50: unibus.v1.WorkService.ChangeFilter:output_type -> unibus.v1.ChangeFilterResponse
+	28, // 51: unibus.v1.WorkService.ListFilters:output_type -> unibus.v1.ListFiltersResponse
+	30, // 52: unibus.v1.WorkService.FindWork:output_type -> unibus.v1.FindWorkResponse
+	32, // 53: unibus.v1.WorkService.ExplainDelivery:output_type -> unibus.v1.ExplainDeliveryResponse
+	44, // [44:54] is the sub-list for method output_type
+	34, // [34:44] is the sub-list for method input_type
+	34, // [34:34] is the sub-list for extension type_name
+	34, // [34:34] is the sub-list for extension extendee
+	0,  // [0:34] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_consumer_proto_init() }
@@ -3053,6 +3094,7 @@ func file_unibus_v1_consumer_proto_init() {
 	file_unibus_v1_consumer_proto_msgTypes[3].OneofWrappers = []any{}
 	file_unibus_v1_consumer_proto_msgTypes[5].OneofWrappers = []any{}
 	file_unibus_v1_consumer_proto_msgTypes[6].OneofWrappers = []any{}
+	file_unibus_v1_consumer_proto_msgTypes[14].OneofWrappers = []any{}
 	file_unibus_v1_consumer_proto_msgTypes[15].OneofWrappers = []any{}
 	file_unibus_v1_consumer_proto_msgTypes[16].OneofWrappers = []any{}
 	file_unibus_v1_consumer_proto_msgTypes[21].OneofWrappers = []any{}

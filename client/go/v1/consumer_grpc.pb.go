@@ -50,7 +50,8 @@ type ConsumerServiceClient interface {
 	ListDead(ctx context.Context, in *ListDeadRequest, opts ...grpc.CallOption) (*ListDeadResponse, error)
 	// Removes a consumer. One that does not exist is no error.
 	RemoveConsumer(ctx context.Context, in *RemoveConsumerRequest, opts ...grpc.CallOption) (*RemoveConsumerResponse, error)
-	// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none.
+	// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none. It can
+	// carry the results of earlier messages.
 	Fetch(ctx context.Context, in *FetchRequest, opts ...grpc.CallOption) (*FetchResponse, error)
 	// Reports the results of delivered messages. Safe to repeat.
 	Ack(ctx context.Context, in *AckRequest, opts ...grpc.CallOption) (*AckResponse, error)
@@ -147,7 +148,8 @@ type ConsumerServiceServer interface {
 	ListDead(context.Context, *ListDeadRequest) (*ListDeadResponse, error)
 	// Removes a consumer. One that does not exist is no error.
 	RemoveConsumer(context.Context, *RemoveConsumerRequest) (*RemoveConsumerResponse, error)
-	// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none.
+	// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none. It can
+	// carry the results of earlier messages.
 	Fetch(context.Context, *FetchRequest) (*FetchResponse, error)
 	// Reports the results of delivered messages. Safe to repeat.
 	Ack(context.Context, *AckRequest) (*AckResponse, error)

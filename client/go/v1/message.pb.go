@@ -2564,8 +2564,11 @@ type SubscribeRequest struct {
 	// Rooms of `resume` that continue at their earliest entry if their position was deleted (16 bytes each): those of
 	// Heartbeat.interrupted_room_ids that have delivered nothing since. Needs `accepts_interruptions`.
 	InterruptedRoomIds [][]byte `protobuf:"bytes,12,rep,name=interrupted_room_ids,json=interruptedRoomIds,proto3" json:"interrupted_room_ids,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The subscriber follows Heartbeat.request_node, and still reads its earlier stream. This stream then begins only once
+	// the other nodes know of it. Otherwise a stream with a selector and a position begins at once, as a node may be down.
+	IsMove        bool `protobuf:"varint,13,opt,name=is_move,json=isMove,proto3" json:"is_move,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
@@ -2680,6 +2683,13 @@ func (x *SubscribeRequest) GetInterruptedRoomIds() [][]byte {
 		return x.InterruptedRoomIds
 	}
 	return nil
+}
+
+func (x *SubscribeRequest) GetIsMove() bool {
+	if x != nil {
+		return x.IsMove
+	}
+	return false
 }
 
 // When and how a subscription began. The subscriber passes it on unchanged.
@@ -3132,8 +3142,12 @@ type Heartbeat struct {
 	// Rooms whose next batch may begin after the subscriber's position (16 bytes each), because the user has lost the right
 	// to read them, or was without it for a time. Set only with `accepts_interruptions`.
 	InterruptedRoomIds [][]byte `protobuf:"bytes,3,rep,name=interrupted_room_ids,json=interruptedRoomIds,proto3" json:"interrupted_room_ids,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The node at which the requests of this ephemeral room are quickest; 0 = no advice. Only a busy stream with a
+	// RequestSelector gets it, and only if the nodes are near each other. The subscriber may subscribe there too (see
+	// SubscribeRequest.is_move), publish there, and close this stream a moment later. Meanwhile both deliver each message.
+	RequestNode   uint64 `protobuf:"varint,4,opt,name=request_node,json=requestNode,proto3" json:"request_node,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Heartbeat) Reset() {
@@ -3185,6 +3199,13 @@ func (x *Heartbeat) GetInterruptedRoomIds() [][]byte {
 		return x.InterruptedRoomIds
 	}
 	return nil
+}
+
+func (x *Heartbeat) GetRequestNode() uint64 {
+	if x != nil {
+		return x.RequestNode
+	}
+	return 0
 }
 
 // What a subscriber needs in order to resume a subscription that has delivered nothing yet.
@@ -3858,7 +3879,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\xa3\x04\n" +
+	"\bEarliest\"\xbc\x04\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
@@ -3873,7 +3894,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x15accepts_interruptions\x18\n" +
 	" \x01(\bR\x14acceptsInterruptions\x125\n" +
 	"\x06origin\x18\v \x01(\v2\x1d.unibus.v1.SubscriptionOriginR\x06origin\x120\n" +
-	"\x14interrupted_room_ids\x18\f \x03(\fR\x12interruptedRoomIdsB\n" +
+	"\x14interrupted_room_ids\x18\f \x03(\fR\x12interruptedRoomIds\x12\x17\n" +
+	"\ais_move\x18\r \x01(\bR\x06isMoveB\n" +
 	"\n" +
 	"\b_history\"b\n" +
 	"\x12SubscriptionOrigin\x12*\n" +
@@ -3900,11 +3922,12 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"deliveries\x18\x03 \x03(\v2\x13.unibus.v1.DeliveryR\n" +
 	"deliveries\"A\n" +
 	"\bCaughtUp\x125\n" +
-	"\tpositions\x18\x01 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"\x99\x01\n" +
+	"\tpositions\x18\x01 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"\xbc\x01\n" +
 	"\tHeartbeat\x12,\n" +
 	"\arestore\x18\x01 \x01(\v2\x12.unibus.v1.RestoreR\arestore\x12,\n" +
 	"\aopening\x18\x02 \x01(\v2\x12.unibus.v1.OpeningR\aopening\x120\n" +
-	"\x14interrupted_room_ids\x18\x03 \x03(\fR\x12interruptedRoomIds\"w\n" +
+	"\x14interrupted_room_ids\x18\x03 \x03(\fR\x12interruptedRoomIds\x12!\n" +
+	"\frequest_node\x18\x04 \x01(\x04R\vrequestNode\"w\n" +
 	"\aOpening\x125\n" +
 	"\x06origin\x18\x01 \x01(\v2\x1d.unibus.v1.SubscriptionOriginR\x06origin\x125\n" +
 	"\tpositions\x18\x02 \x03(\v2\x17.unibus.v1.RoomPositionR\tpositions\"z\n" +

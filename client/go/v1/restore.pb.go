@@ -952,11 +952,11 @@ func (x *RoomCopy) GetIsComplete() bool {
 // A message id that a room of a backup remembered.
 type SavedId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The hash under which nodes store it (16 bytes).
+	// Its hash (16 bytes). Nodes compare only the first 12 bytes.
 	Hash []byte `protobuf:"bytes,1,opt,name=hash,proto3" json:"hash,omitempty"`
 	// Its record, an encoded unibus.row.v1.MessageIdRow, with the sequences of the copy; 0 for a message that it lacks.
 	Record []byte `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
-	// The time from which it is remembered for a day, milliseconds since the Unix epoch.
+	// The time from which the room's id window counts, milliseconds since the Unix epoch.
 	StoredMs      uint64 `protobuf:"varint,3,opt,name=stored_ms,json=storedMs,proto3" json:"stored_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

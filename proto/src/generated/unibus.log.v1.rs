@@ -1043,7 +1043,7 @@ pub struct ConsumerRemove {
     pub consumer: ::core::option::Option<ConsumerRef>,
 }
 /// Delivers messages.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumerFetch {
     /// The consumer.
     #[prost(message, optional, tag = "1")]
@@ -1073,6 +1073,9 @@ pub struct ConsumerFetch {
     /// If set, the worker gets at most half of the consumer's leases; 0 = it has no others. Ignored below level 15.
     #[prost(fixed64, optional, tag = "21")]
     pub worker_id: ::core::option::Option<u64>,
+    /// Results for the same consumer, which are applied first. Known from level 15 on.
+    #[prost(message, optional, boxed, tag = "22")]
+    pub results: ::core::option::Option<::prost::alloc::boxed::Box<ConsumerAck>>,
 }
 /// The keys of consecutive entries of a timeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1256,6 +1259,9 @@ pub struct FetchReply {
     /// Identifies this delivery; 0 below level 14.
     #[prost(uint64, tag = "5")]
     pub lease_id: u64,
+    /// The entries of ConsumerFetch.results whose delivery was over.
+    #[prost(message, repeated, tag = "6")]
+    pub lost: ::prost::alloc::vec::Vec<super::super::v1::SequenceRange>,
 }
 /// Consecutive entries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1326,7 +1326,7 @@ pub struct InterestFrame {
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub remove: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     /// The repliers of rooms in `add`. In a room that is added without an entry here, any direct question may have a
-    /// receiver. A room is added again when its repliers change.
+    /// receiver. A room is added again when its repliers or requesters change.
     #[prost(message, repeated, tag = "5")]
     pub repliers: ::prost::alloc::vec::Vec<RoomRepliers>,
     /// The rooms in `add` that have no subscriber with a replier's selector (16 bytes each). A stored room is added only
@@ -1334,7 +1334,7 @@ pub struct InterestFrame {
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub unserved: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
-/// All subscribers of a room on one node that receive direct questions (see unibus.v1.RequestSelector).
+/// All subscribers of a room on one node that receive direct questions or answers (see unibus.v1.RequestSelector).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoomRepliers {
     /// The room (16 bytes).
@@ -1343,6 +1343,9 @@ pub struct RoomRepliers {
     /// The producers of the repliers (8 bytes each).
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub producers: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The ids of the requesters, 8 bytes each, one after another. Not set: any answer may have a receiver.
+    #[prost(bytes = "bytes", optional, tag = "3")]
+    pub requesters: ::core::option::Option<::prost::bytes::Bytes>,
 }
 /// Asks how far a node has removed deleted bytes from its files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

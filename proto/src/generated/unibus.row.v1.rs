@@ -615,7 +615,7 @@ pub struct AnswerRun {
     #[prost(string, tag = "4")]
     pub reject: ::prost::alloc::string::String,
 }
-/// shard: a message id. By room and hash of the id.
+/// shard: the record of a message id. It is part of an IdChunkRow, or a row of its own, by room and hash of the id.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageIdRow {
     /// The message that has the id.
@@ -636,6 +636,9 @@ pub struct MessageIdRow {
     /// For the id of a schedule: the time of its first firing.
     #[prost(uint64, tag = "6")]
     pub due_ms: u64,
+    /// Only the low 32 bits of the tag and of the value in `content` are known.
+    #[prost(bool, tag = "7")]
+    pub is_content_short: bool,
 }
 /// The stored messages of a batch.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -663,7 +666,7 @@ pub struct IdPageRow {
     #[prost(uint64, tag = "2")]
     pub last_ms: u64,
 }
-/// shard: the message ids of a room.
+/// shard: the message ids of a room that have rows of their own.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoomIdsRow {
     /// Number of ids. All their pages but the last are full.
@@ -678,6 +681,77 @@ pub struct RoomIdsRow {
     /// Log time of the next check for ids to forget.
     #[prost(uint64, tag = "4")]
     pub due_ms: u64,
+}
+/// shard: the log of a room's message ids, from feature level 15 on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdLogRow {
+    /// Number of ids in its chunks.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// The oldest chunk.
+    #[prost(uint64, tag = "2")]
+    pub first_chunk: u64,
+    /// The chunk after the newest. The index covers all chunks but the newest.
+    #[prost(uint64, tag = "3")]
+    pub end_chunk: u64,
+    /// Number of entries in the index, including those of deleted chunks.
+    #[prost(uint64, tag = "4")]
+    pub indexed: u64,
+    /// The position from which the next sweep of the index removes the entries of deleted chunks.
+    #[prost(uint64, tag = "5")]
+    pub swept_to: u64,
+    /// Log time of the next check for ids to forget.
+    #[prost(uint64, tag = "6")]
+    pub due_ms: u64,
+}
+/// shard: message ids that arrived one after another, with their records in columns. By room and chunk. A column of
+/// numbers has one number for each id, but lacks its trailing zeros.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct IdChunkRow {
+    /// The first 12 bytes of each id's hash.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub hashes: ::prost::bytes::Bytes,
+    /// The records without the values that are in columns. Ids with equal remainders share one, except for batches.
+    #[prost(message, repeated, tag = "2")]
+    pub templates: ::prost::alloc::vec::Vec<MessageIdRow>,
+    /// Column: the index in `templates`.
+    #[prost(uint32, repeated, tag = "3")]
+    pub template_indexes: ::prost::alloc::vec::Vec<u32>,
+    /// Sequence of the first id.
+    #[prost(uint64, tag = "4")]
+    pub first_sequence: u64,
+    /// Column: the sequence, minus the sequence that follows that of the previous id.
+    #[prost(sint64, repeated, tag = "5")]
+    pub sequence_skips: ::prost::alloc::vec::Vec<i64>,
+    /// Column: MessageIdRow.digest.
+    #[prost(fixed32, repeated, tag = "6")]
+    pub checksums: ::prost::alloc::vec::Vec<u32>,
+    /// Column: the low bits of ContentDigest.key_tag.
+    #[prost(fixed32, repeated, tag = "7")]
+    pub key_tags: ::prost::alloc::vec::Vec<u32>,
+    /// Column: the low bits of ContentDigest.value.
+    #[prost(fixed32, repeated, tag = "8")]
+    pub digests: ::prost::alloc::vec::Vec<u32>,
+    /// Log time of the first id.
+    #[prost(uint64, tag = "9")]
+    pub first_ms: u64,
+    /// Log time of the last id.
+    #[prost(uint64, tag = "10")]
+    pub last_ms: u64,
+}
+/// shard: a page of the trie that maps the position of a message id, the first 4 bytes of its hash, to its chunk. By
+/// room, depth and first position.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct IdIndexRow {
+    /// A bit for each of the 16 children that exists.
+    #[prost(uint32, tag = "1")]
+    pub children: u32,
+    /// The chunk from which the entries count.
+    #[prost(uint64, tag = "2")]
+    pub first_chunk: u64,
+    /// Ascending big-endian entries: a position without the leading bytes that the page implies, and 2 bytes for a chunk.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub entries: ::prost::bytes::Bytes,
 }
 /// shard: live producers of a user in a room.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

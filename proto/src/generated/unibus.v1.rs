@@ -5501,6 +5501,10 @@ pub struct SubscribeRequest {
     /// Heartbeat.interrupted_room_ids that have delivered nothing since. Needs `accepts_interruptions`.
     #[prost(bytes = "bytes", repeated, tag = "12")]
     pub interrupted_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The subscriber follows Heartbeat.request_node, and still reads its earlier stream. This stream then begins only once
+    /// the other nodes know of it. Otherwise a stream with a selector and a position begins at once, as a node may be down.
+    #[prost(bool, tag = "13")]
+    pub is_move: bool,
 }
 /// When and how a subscription began. The subscriber passes it on unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5587,6 +5591,11 @@ pub struct Heartbeat {
     /// to read them, or was without it for a time. Set only with `accepts_interruptions`.
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub interrupted_room_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The node at which the requests of this ephemeral room are quickest; 0 = no advice. Only a busy stream with a
+    /// RequestSelector gets it, and only if the nodes are near each other. The subscriber may subscribe there too (see
+    /// SubscribeRequest.is_move), publish there, and close this stream a moment later. Meanwhile both deliver each message.
+    #[prost(uint64, tag = "4")]
+    pub request_node: u64,
 }
 /// What a subscriber needs in order to resume a subscription that has delivered nothing yet.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6778,7 +6787,7 @@ pub struct RemoveConsumerRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveConsumerResponse {}
 /// Requests messages.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FetchRequest {
     /// The room.
     #[prost(message, optional, tag = "1")]
@@ -6803,8 +6812,9 @@ pub struct FetchRequest {
     /// callers that pass the messages on, and cannot tell whether they arrive.
     #[prost(bool, tag = "7")]
     pub confirmed: bool,
-    /// Number of messages among `count_max` that will wait for a free handler. If their time runs out, their delivery does
-    /// not count, and the consumer grants no prefetch until it has delivered them again.
+    /// Number of messages among `count_max` that will wait for a free handler. If the answer has such messages, all its
+    /// messages are prefetched: if their time runs out before OUTCOME_BEGUN, their delivery does not count. The consumer
+    /// grants no prefetch while a message's time has run out, if it has a rate, or if its `deliveries_max` is 1.
     #[prost(uint32, tag = "8")]
     pub prefetch: u32,
     /// A random id that all fetches of one worker share, so that they count together towards its half of `unacked_max`.
@@ -6814,6 +6824,13 @@ pub struct FetchRequest {
     /// The caller acts for somebody with fewer rights, so its role as an admin of the room does not count.
     #[prost(bool, tag = "10")]
     pub without_admin_rights: bool,
+    /// Up to 256 results of earlier messages, as in AckRequest. They are recorded first, in the same commit. A fetch with
+    /// results ignores `wait_ms` and does not wait, and its empty answer does not prove that no message is ready.
+    #[prost(message, repeated, tag = "11")]
+    pub settlements: ::prost::alloc::vec::Vec<Settlement>,
+    /// FetchResponse.history of the messages in `settlements`, as in AckRequest.
+    #[prost(fixed64, optional, tag = "12")]
+    pub history: ::core::option::Option<u64>,
 }
 /// The delivered messages; empty if there were none in time.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6846,6 +6863,9 @@ pub struct FetchResponse {
     /// Consumer.key_header.
     #[prost(string, tag = "13")]
     pub key_header: ::prost::alloc::string::String,
+    /// AckResponse.lost for FetchRequest.settlements. Also set without messages.
+    #[prost(message, repeated, tag = "14")]
+    pub lost: ::prost::alloc::vec::Vec<SequenceRange>,
 }
 /// Reports the results of messages.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6950,6 +6970,8 @@ pub mod settlement {
         Release = 5,
         /// If it waits for another delivery, deliver it now; otherwise change nothing.
         Due = 6,
+        /// Like OUTCOME_IN_PROGRESS, and a handler has begun: the delivery counts even if it was prefetched.
+        Begun = 7,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -6965,6 +6987,7 @@ pub mod settlement {
                 Self::InProgress => "OUTCOME_IN_PROGRESS",
                 Self::Release => "OUTCOME_RELEASE",
                 Self::Due => "OUTCOME_DUE",
+                Self::Begun => "OUTCOME_BEGUN",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6977,6 +7000,7 @@ pub mod settlement {
                 "OUTCOME_IN_PROGRESS" => Some(Self::InProgress),
                 "OUTCOME_RELEASE" => Some(Self::Release),
                 "OUTCOME_DUE" => Some(Self::Due),
+                "OUTCOME_BEGUN" => Some(Self::Begun),
                 _ => None,
             }
         }
@@ -7461,7 +7485,8 @@ pub mod consumer_service_client {
                 .insert(GrpcMethod::new("unibus.v1.ConsumerService", "RemoveConsumer"));
             self.inner.unary(req, path, codec).await
         }
-        /// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none.
+        /// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none. It can
+        /// carry the results of earlier messages.
         pub async fn fetch(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRequest>,
@@ -7553,7 +7578,8 @@ pub mod consumer_service_server {
             tonic::Response<super::RemoveConsumerResponse>,
             tonic::Status,
         >;
-        /// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none.
+        /// Delivers messages, alternating between those due for another delivery and new ones. Waits if there are none. It can
+        /// carry the results of earlier messages.
         async fn fetch(
             &self,
             request: tonic::Request<super::FetchRequest>,
@@ -13457,13 +13483,13 @@ pub struct RoomCopy {
 /// A message id that a room of a backup remembered.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SavedId {
-    /// The hash under which nodes store it (16 bytes).
+    /// Its hash (16 bytes). Nodes compare only the first 12 bytes.
     #[prost(bytes = "bytes", tag = "1")]
     pub hash: ::prost::bytes::Bytes,
     /// Its record, an encoded unibus.row.v1.MessageIdRow, with the sequences of the copy; 0 for a message that it lacks.
     #[prost(bytes = "bytes", tag = "2")]
     pub record: ::prost::bytes::Bytes,
-    /// The time from which it is remembered for a day, milliseconds since the Unix epoch.
+    /// The time from which the room's id window counts, milliseconds since the Unix epoch.
     #[prost(uint64, tag = "3")]
     pub stored_ms: u64,
 }

@@ -155,6 +155,7 @@ impl PositionTracker {
             accepts_interruptions: !until_end,
             origin: self.origin.clone(),
             interrupted_room_ids: self.rooms_with_tentative_start.iter().map(|room| room.to_bytes()).collect(),
+            is_move: false,
         }
     }
 

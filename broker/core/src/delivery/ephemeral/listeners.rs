@@ -365,7 +365,7 @@ impl Feed {
             let Some(producers) = room.and_then(RoomListeners::repliers) else { continue };
             let Some(left) = space.checked_sub(producers.len().max(1)) else { continue };
             space = left;
-            frame.repliers.push(RoomRepliers { room_id: room_id.clone(), producers });
+            frame.repliers.push(RoomRepliers { room_id: room_id.clone(), producers, requesters: None });
         }
         frame
     }
@@ -411,7 +411,7 @@ mod tests {
         let narrowed = feed.frame();
         assert!(narrowed.remove.is_empty(), "somebody listens still");
         let producers = vec![ProducerId([2; 8]).to_bytes()];
-        assert_eq!(narrowed.repliers, [RoomRepliers { room_id: ROOM.to_bytes(), producers }]);
+        assert_eq!(narrowed.repliers, [RoomRepliers { room_id: ROOM.to_bytes(), producers, requesters: None }]);
         drop(two);
         assert!(woken.try_recv().is_ok());
         assert_eq!(feed.frame().remove, [ROOM.to_bytes()]);
