@@ -164,12 +164,8 @@ pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
 pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Minimum time for which a room remembers a message id, however many ids the room has.
 pub const MESSAGE_ID_LIFETIME_MIN: Duration = Duration::from_secs(120);
-/// Maximum number of message ids that a room remembers. With the minimum lifetime of an id, that allows 2,080 new ids a
-/// second.
-pub const ROOM_IDS_MAX: u64 = 250_000;
-/// Number of message ids per shard above which each room keeps only its newest 10,000 ids, and any that are younger
-/// than the minimum lifetime.
-pub const SHARD_IDS_MAX: u64 = 500_000;
+/// Maximum number of message ids that a room remembers. A full room refuses new ids until old ones expire.
+pub const ROOM_IDS_MAX: u64 = 25_000_000;
 /// Reserved message number with which a client asks for the state of a producer. The request stores nothing, and the
 /// answer is `OUT_OF_ORDER` with the next expected number, or `UNKNOWN_PRODUCER`.
 pub const PRODUCER_QUESTION: u64 = 1 << 62;

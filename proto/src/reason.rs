@@ -64,6 +64,8 @@ reasons! {
     RoomFull = ROOM_FULL, "no space left in its quota";
     /// The user has created as many rooms as the quota allows.
     TooManyRooms = TOO_MANY_ROOMS, "the quota for each user is";
+    /// The room remembers as many message ids as it can, and refuses new ones. A shorter id window makes space.
+    TooManyIds = TOO_MANY_IDS, "remembers the maximum number of message ids";
     /// A file exceeds the quota of its room, even if the room is empty.
     FileTooLarge = FILE_TOO_LARGE, "it is too large for";
     /// The last attempt has failed, but an earlier one got no answer and may have taken effect.
@@ -94,8 +96,8 @@ reasons! {
 impl Reason {
     /// The causes that nodes report. Clients detect the others themselves.
     #[doc(hidden)]
-    pub const OF_NODES: [Self; 4] =
-        [Self::PlaintextForbidden, Self::RoomFull, Self::TooManyRooms, Self::TooManyConnections];
+    pub const OF_NODES: [Self; 5] =
+        [Self::PlaintextForbidden, Self::RoomFull, Self::TooManyRooms, Self::TooManyIds, Self::TooManyConnections];
 
     /// Returns the cause with this name, or `None` for one that this version does not know.
     #[doc(hidden)]
@@ -196,6 +198,7 @@ mod tests {
             "PLAINTEXT_FORBIDDEN policy forbids plaintext",
             "ROOM_FULL no space left in its quota",
             "TOO_MANY_ROOMS the quota for each user is",
+            "TOO_MANY_IDS remembers the maximum number of message ids",
             "TOO_MANY_CONNECTIONS connections to this node, which is the limit per user",
             "PARTS_LOST the room no longer has all its parts",
         ];

@@ -12,7 +12,7 @@
 use prost::Message as _;
 use unibus_proto::fields::{invalid, require};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX, SHARD_IDS_MAX};
+use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow, RoomRow};
 use unibus_proto::signed::sha256;
@@ -28,6 +28,8 @@ use crate::step::Step;
 
 const ID_LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
 const ID_LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
+const ROOM_IDS_MAX: u64 = 250_000;
+const SHARD_IDS_MAX: u64 = 500_000;
 /// Number of message ids per stored page of a room's list of recent ids. A page is small enough to rewrite for each
 /// message.
 const IDS_PER_PAGE: usize = 64;
