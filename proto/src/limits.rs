@@ -160,9 +160,10 @@ pub const PRODUCER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
 /// Maximum length of a message id, in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
-/// Time for which a room remembers a message id, unless the room has too many ids.
+/// Time for which a room remembers a message id, unless it has chosen a shorter id window.
 pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-/// Minimum time for which a room remembers a message id, however many ids the room has.
+/// Shortest id window that a room can choose. It outlasts the default timeout of a call and the default ack wait of a
+/// job, so that their retries are still recognised.
 pub const MESSAGE_ID_LIFETIME_MIN: Duration = Duration::from_secs(120);
 /// Maximum number of message ids that a room remembers. A full room refuses new ids until old ones expire.
 pub const ROOM_IDS_MAX: u64 = 25_000_000;
