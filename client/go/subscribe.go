@@ -426,6 +426,8 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 	s.subjects[room] = batch.Subject
 	s.ready()
 
+	s.reader.ReadAhead(batch.Deliveries)
+	defer s.reader.EndReadAhead()
 	for _, delivery := range batch.Deliveries {
 		next, hasPosition := s.next[room]
 		switch {

@@ -397,6 +397,8 @@ func (w *worker) fetch(
 	if answer.Confirm && ctx.Err() == nil {
 		lost, err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", deliveries...)
 	}
+	w.reader.ReadAhead(deliveries)
+	defer w.reader.EndReadAhead()
 	var unreadable []*Message
 	for i, delivery := range deliveries {
 		if slices.Contains(lost, delivery) {

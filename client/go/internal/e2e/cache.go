@@ -17,9 +17,11 @@ const (
 	fetchAgain = time.Second
 )
 
-// keyringCache holds the keyrings that a reader has fetched. It is safe for concurrent use.
+// keyringCache holds the keyrings that a reader has fetched, and the signatures of entries that it has verified. It is
+// safe for concurrent use.
 type keyringCache struct {
-	keys *Keys
+	keys     *Keys
+	verified verifiedSet
 
 	mu     sync.Mutex
 	open   map[hash]*keyring
@@ -72,6 +74,13 @@ func (c *keyringCache) find(
 	}
 	putBounded(c.open, id, ring)
 	return ring, answer.Ticket, "", nil
+}
+
+// loaded returns a keyring that is in memory, or nil.
+func (c *keyringCache) loaded(keyringID []byte) *keyring {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.open[signed.HashOf(keyringID)]
 }
 
 // retry makes the next search for a keyring that did not open ask the nodes.

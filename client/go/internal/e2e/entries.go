@@ -3,7 +3,6 @@ package e2e
 import (
 	"bytes"
 	"context"
-	"crypto/cipher"
 	"crypto/ed25519"
 	"slices"
 
@@ -71,10 +70,6 @@ func (p place) covered(content *v1.StateContent) []byte {
 
 // associated returns the associated data of a sealed body.
 func (p place) associated() []byte { return append([]byte{byte(p.kind)}, p.name...) }
-
-func (r *keyring) entryCipher() cipher.AEAD {
-	return must(chacha20poly1305.NewX(derive(r.secret, "state")))
-}
 
 // Sealed is the content of one attempt at a write.
 type Sealed struct {
@@ -259,13 +254,13 @@ func (c *keyringCache) openEntry(ctx context.Context, room string, entry *v1.Sta
 	case entry.Content == nil || !names.IsHandle(entry.User):
 		refusal = Forged
 	case !r.policy.Encrypt:
-		opened, refusal = at.openSigned(entry)
+		opened, refusal = at.openSigned(entry, &c.verified)
 	case len(keyringID) == 0:
 		refusal = NotEncrypted
 	default:
 		var ring *keyring
 		if ring, _, refusal, err = c.find(ctx, room, keyringID, nil); ring != nil {
-			opened, refusal = at.openSealed(entry, ring)
+			opened, refusal = at.openSealed(entry, ring, &c.verified)
 		}
 	}
 	if refusal != "" || err != nil {
@@ -284,22 +279,44 @@ func (c *keyringCache) openEntry(ctx context.Context, room string, entry *v1.Sta
 	return opened, "", nil
 }
 
+// verifyAhead spares a later openEntry the signatures of an entry, unless its keyring would have to be fetched.
+func (c *keyringCache) verifyAhead(room string, entry *v1.StateEntry, protection Protection) {
+	at := place{c.keys.cluster, room, entry.Kind, entry.Name}
+	if protection == Signed {
+		at.openSigned(entry, &c.verified)
+	} else if ring := c.loaded(entry.Content.GetTerms().GetKeyringId()); ring != nil {
+		at.isSignedBy(ring.deviceKey, entry.Content, &c.verified)
+	}
+}
+
 // isBy reports whether the author has the user key of a member who may publish.
 func (a authored) isBy(member standing) bool {
 	return member.role >= memberRole && member.fingerprint == a.fingerprint
 }
 
-func (p place) openSigned(entry *v1.StateEntry) (authored, Refusal) {
+func (p place) isSignedBy(key []byte, content *v1.StateContent, known *verifiedSet) bool {
+	covered := p.covered(content)
+	verify := func() bool { return signed.IsSignature(key, covered, content.Signature) }
+	return known.check(verify, []byte("entry"), key, covered, content.Signature)
+}
+
+func (p place) openSigned(entry *v1.StateEntry, known *verifiedSet) (authored, Refusal) {
 	content := entry.Content
-	device, err := p.cluster.Bundle(content.Actor.GetBundle(), entry.User, content.Actor.GetUserKey())
-	if err != nil || !bytes.Equal(device.DeviceId, entry.DeviceId) ||
-		!signed.IsSignature(device.Ed25519Key, p.covered(content), content.Signature) {
+	bundle := content.Actor.GetBundle()
+	isVouchedFor := func() bool {
+		_, err := p.cluster.Bundle(bundle, entry.User, content.Actor.GetUserKey())
+		return err == nil
+	}
+	device := &v1.DeviceBundle{}
+	if signed.Peek(bundle, device) != nil || !bytes.Equal(device.DeviceId, entry.DeviceId) ||
+		!known.check(isVouchedFor, []byte("bundle"), p.cluster, []byte(entry.User), signed.Encode(content.Actor)) ||
+		!p.isSignedBy(device.Ed25519Key, content, known) {
 		return authored{}, Forged
 	}
 	return authored{content.Body, signed.Sum(content.Actor.UserKey), signed.HashOf(content.Terms.GetRosterHash())}, ""
 }
 
-func (p place) openSealed(entry *v1.StateEntry, ring *keyring) (authored, Refusal) {
+func (p place) openSealed(entry *v1.StateEntry, ring *keyring, known *verifiedSet) (authored, Refusal) {
 	const nonceBytes = chacha20poly1305.NonceSizeX
 	content := entry.Content
 	terms := ring.terms
@@ -308,7 +325,7 @@ func (p place) openSealed(entry *v1.StateEntry, ring *keyring) (authored, Refusa
 		return authored{}, BadCert
 	}
 	// Every reader could seal a body, so only the signature proves the author.
-	if !signed.IsSignature(ring.deviceKey, p.covered(content), content.Signature) || len(content.Body) < nonceBytes {
+	if !p.isSignedBy(ring.deviceKey, content, known) || len(content.Body) < nonceBytes {
 		return authored{}, Forged
 	}
 	body, err := ring.entryCipher().Open(nil, content.Body[:nonceBytes], content.Body[nonceBytes:], p.associated())

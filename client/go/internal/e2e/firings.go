@@ -159,6 +159,7 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	if refusal != "" || err != nil {
 		return refusal, err
 	}
+	r.ahead.signatures++
 	refusal, err = r.withRoster(ctx, room, e, func(current *roster) Refusal {
 		height := current.heightAt(e.Sequence)
 		if !author.isBy(current.standingAfter(e.Message.User, height)) || current.hasEndedDevice(e.Message.DeviceId, height) {

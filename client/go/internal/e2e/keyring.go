@@ -8,6 +8,7 @@ import (
 	"crypto/sha256"
 	"crypto/sha512"
 	"slices"
+	"sync"
 
 	"golang.org/x/crypto/chacha20poly1305"
 	"google.golang.org/protobuf/proto"
@@ -33,6 +34,8 @@ type keyring struct {
 	deviceKey   []byte
 	fingerprint hash
 	secret      []byte
+	// entryCipher returns the cipher of keys, locks and schedules.
+	entryCipher func() cipher.AEAD
 }
 
 // must unwraps the result of a call that fails only for a key of the wrong length.
@@ -82,6 +85,7 @@ func (k *Keys) unlock(stored *v1.StoredKeyring) (*keyring, Refusal) {
 		deviceKey:   device.Ed25519Key,
 		fingerprint: signed.Sum(stored.Actor.UserKey),
 	}
+	ring.entryCipher = sync.OnceValue(func() cipher.AEAD { return must(chacha20poly1305.NewX(derive(ring.secret, "state"))) })
 	fits := func(secret []byte) bool {
 		ring.secret = secret
 		return len(secret) == len(hash{}) && bytes.Equal(derive(secret, "check"), content.Check)

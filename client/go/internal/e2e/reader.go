@@ -54,6 +54,9 @@ type Entry struct {
 	Message     *v1.StoredMessage
 	// TimeMs is the log time of the entry, or 0 if it is unknown.
 	TimeMs uint64
+
+	// early is set by the reader, and may be nil.
+	early *precheck
 }
 
 // place puts a message that is not stored after all stored ones.
@@ -92,6 +95,7 @@ type Reader struct {
 
 	runs    runs
 	firings firings
+	ahead   lookahead
 }
 
 type readRoom struct {
@@ -245,6 +249,7 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 		return Opened{}, err
 	}
 
+	e.early = r.precheckOf(e, room.protection)
 	opened := Opened{Headers: e.Message.Headers}
 	var refusal Refusal
 	switch {
@@ -310,7 +315,7 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 			room.readFrom = math.MaxUint64
 		}
 	}()
-	sealed := parseSealed(e.Message.Body)
+	sealed := e.early.sealedBody(e)
 	if sealed == nil {
 		return NotEncrypted, nil
 	}
@@ -418,11 +423,11 @@ func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal
 }
 
 // open decrypts a Megolm message, unless it is the head that the previous message of a run has carried.
-func (s *session) open(ciphertext []byte) (*decrypted, Refusal) {
+func (s *session) open(ciphertext []byte, known olm.Verified) (*decrypted, Refusal) {
 	if s.head != nil && bytes.Equal(s.head.ciphertext, ciphertext) {
 		return s.head, ""
 	}
-	plaintext, index, err := s.Decrypt(ciphertext)
+	plaintext, index, err := s.Decrypt(ciphertext, known)
 	if errors.Is(err, olm.ErrEarlier) {
 		return nil, KeyPending
 	} else if err != nil {
@@ -439,9 +444,12 @@ func (s *session) open(ciphertext []byte) (*decrypted, Refusal) {
 }
 
 func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
-	opened, refusal := s.open(sealed.Ciphertext)
+	opened, refusal := s.open(sealed.Ciphertext, e.early.verifiedMegolm())
 	if refusal != "" {
 		return nil, refusal
+	}
+	if sealed.Run.GetPosition() == 0 {
+		r.ahead.signatures++
 	}
 	content := opened.content
 	body, isBound := bodyOf(content, sealed, e.Message.Headers, &s.pairs)

@@ -91,10 +91,11 @@ func (k *Keys) signatureOf(e Entry) *v1.MessageSignature {
 }
 
 func (r *Reader) verifySigned(ctx context.Context, room *readRoom, e Entry) (Refusal, error) {
-	signature := r.keys.signatureOf(e)
+	signature := e.early.messageSignature(r.keys, e)
 	if signature == nil {
 		return Forged, nil
 	}
+	r.ahead.signatures++
 	return r.withRoster(ctx, room, e, func(current *roster) Refusal {
 		height := current.heightAt(e.place())
 		member := current.standingAfter(e.Message.User, height)

@@ -2,6 +2,8 @@
 package olm
 
 import (
+	"bytes"
+	"crypto/ed25519"
 	"encoding/base64"
 	"errors"
 
@@ -113,14 +115,47 @@ func (i *Inbound) ID() []byte { return i.session.SigningKey }
 // FirstIndex returns the index of the first message that the key opens.
 func (i *Inbound) FirstIndex() uint32 { return i.session.FirstKnownIndex() }
 
-// Decrypt verifies and decrypts a message, and returns its index.
-func (i *Inbound) Decrypt(ciphertext []byte) (_ []byte, _ uint32, err error) {
-	defer contain(&err)
-	// goolm lets the index wrap around, which vodozemac does not.
-	var parsed message.GroupMessage
-	if parsed.Decode(ciphertext) == nil && parsed.HasMessageIndex && parsed.MessageIndex < i.FirstIndex() {
-		return nil, 0, ErrEarlier
+// Verified is a Megolm message together with the id of the session that has signed it. The zero value is none.
+type Verified struct{ sessionID, ciphertext []byte }
+
+// Verify checks the signature of a message, which needs no secret. The result is zero if the signature is wrong. The
+// arguments must not change afterwards.
+func Verify(sessionID, ciphertext []byte) Verified {
+	end := len(ciphertext) - ed25519.SignatureSize
+	if len(sessionID) != ed25519.PublicKeySize || end < 0 || !ed25519.Verify(sessionID, ciphertext[:end], ciphertext[end:]) {
+		return Verified{}
 	}
-	plaintext, index, err := i.session.Decrypt(text.AppendEncode(nil, ciphertext))
-	return plaintext, uint32(index), err
+	return Verified{sessionID, ciphertext}
+}
+
+func (v Verified) is(sessionID, ciphertext []byte) bool {
+	return v.sessionID != nil && bytes.Equal(v.sessionID, sessionID) && bytes.Equal(v.ciphertext, ciphertext)
+}
+
+// Decrypt verifies and decrypts a message, and returns its index. It does not verify the signature again if known is
+// this message of this session.
+//
+// It takes the steps of goolm's Decrypt, except that it does not check the session's key again, which NewInbound has
+// done, and does not let the index wrap around, which vodozemac does not either.
+func (i *Inbound) Decrypt(ciphertext []byte, known Verified) (_ []byte, _ uint32, err error) {
+	defer contain(&err)
+	var parsed message.GroupMessage
+	switch err := parsed.Decode(ciphertext); {
+	case err != nil:
+		return nil, 0, err
+	case parsed.HasMessageIndex && parsed.MessageIndex < i.FirstIndex():
+		return nil, 0, ErrEarlier
+	case !parsed.HasMessageIndex || parsed.Ciphertext == nil:
+		return nil, 0, olm.ErrBadMessageFormat
+	case !known.is(i.ID(), ciphertext) && !Verify(i.ID(), ciphertext).is(i.ID(), ciphertext):
+		return nil, 0, olm.ErrBadSignature
+	}
+
+	ratchet := &i.session.Ratchet
+	if parsed.MessageIndex < ratchet.Counter {
+		ratchet = new(i.session.InitialRatchet)
+	}
+	ratchet.AdvanceTo(parsed.MessageIndex)
+	plaintext, err := ratchet.Decrypt(ciphertext, &parsed)
+	return plaintext, parsed.MessageIndex, err
 }

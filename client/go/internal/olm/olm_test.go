@@ -2,10 +2,45 @@ package olm
 
 import (
 	"bytes"
+	"crypto/ed25519"
+	"slices"
+	"strconv"
 	"testing"
 
 	"golang.org/x/crypto/curve25519"
 )
+
+func TestAReaderOfASessionCannotSignForIt(t *testing.T) {
+	outbound, _ := NewOutbound()
+	genuine, _ := outbound.Encrypt([]byte("plaintext"))
+	// The MAC stays valid, as in a message that another holder of the session's key has made.
+	public, private, _ := ed25519.GenerateKey(nil)
+	unsigned := genuine[:len(genuine)-ed25519.SignatureSize]
+	forged := slices.Concat(unsigned, ed25519.Sign(private, unsigned))
+
+	inbound, _ := NewInbound(outbound.Key)
+	for _, known := range []Verified{{}, Verify(public, forged), Verify(outbound.ID, forged), Verify(outbound.ID, genuine)} {
+		if opened, _, err := inbound.Decrypt(forged, known); err == nil {
+			t.Errorf("found %q, expected an error", opened)
+		}
+	}
+}
+
+func TestMessagesOpenInAnyOrder(t *testing.T) {
+	outbound, _ := NewOutbound()
+	var messages [][]byte
+	for index := range 300 {
+		message, _ := outbound.Encrypt([]byte(strconv.Itoa(index)))
+		messages = append(messages, message)
+	}
+	inbound, _ := NewInbound(outbound.Key)
+	for _, index := range []int{1, 1, 0, 299, 255, 256, 2, 299} {
+		opened, found, err := inbound.Decrypt(messages[index], Verified{})
+		if err != nil || int(found) != index || string(opened) != strconv.Itoa(index) {
+			t.Errorf("message %d: found %q at %d and %v", index, opened, found, err)
+		}
+	}
+}
 
 func FuzzOnlyTheSealedPlaintextOpens(f *testing.F) {
 	plaintext := []byte("plaintext")
@@ -28,11 +63,13 @@ func FuzzOnlyTheSealedPlaintextOpens(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, ciphertext []byte) {
 		inbound, _ := NewInbound(outbound.Key)
-		opened, _, err := inbound.Decrypt(ciphertext)
-		if (err == nil) != bytes.Equal(ciphertext, message) || err == nil && !bytes.Equal(opened, plaintext) {
-			t.Errorf("Megolm: found %q and %v", opened, err)
+		for _, known := range []Verified{{}, Verify(outbound.ID, ciphertext), Verify(outbound.ID, message)} {
+			opened, _, err := inbound.Decrypt(ciphertext, known)
+			if (err == nil) != bytes.Equal(ciphertext, message) || err == nil && !bytes.Equal(opened, plaintext) {
+				t.Errorf("Megolm: found %q and %v", opened, err)
+			}
 		}
-		opened, _, err = Unwrap(secret, ciphertext)
+		opened, _, err := Unwrap(secret, ciphertext)
 		if (err == nil || bytes.Equal(ciphertext, wrap)) && !bytes.Equal(opened, plaintext) {
 			t.Errorf("Olm: found %q and %v", opened, err)
 		}
