@@ -24,29 +24,38 @@ func hashFile(name string, headers []*v1.Header, sum []byte) contentHash {
 	return hashFields([]string{"", name}, slices.DeleteFunc(slices.Clone(headers), isNamed(typeHeader)), sum)
 }
 
-func hashFields(fields []string, headers []*v1.Header, body []byte) contentHash {
+func hashFields(fields []string, headers []*v1.Header, body []byte) (content contentHash) {
+	// The fields of most messages fit into this buffer, which needs no allocation.
+	joined := make([]byte, 0, 256)
+	add := func(field string) {
+		joined = append(binary.BigEndian.AppendUint64(joined, uint64(len(field))), field...)
+	}
+	for _, field := range fields {
+		add(field)
+	}
 	for _, header := range headers {
 		if !isTraceHeader(header) && header.Name != e2e.UnverifiedHeader && !e2e.IsRestoredHeader(header) {
-			fields = append(fields, header.Name, header.Value)
+			add(header.Name)
+			add(header.Value)
 		}
 	}
-	sum := sha256.New()
-	add := func(field []byte) {
-		sum.Write(binary.BigEndian.AppendUint64(nil, uint64(len(field))))
-		sum.Write(field)
-	}
 	// No header has an empty name.
-	for _, field := range append(fields, "") {
-		add([]byte(field))
-	}
-	add(body)
-	return contentHash(sum.Sum(nil))
+	add("")
+
+	sum := sha256.New()
+	sum.Write(binary.BigEndian.AppendUint64(joined, uint64(len(body))))
+	sum.Write(body)
+	sum.Sum(content[:0])
+	return content
 }
 
 // digest lets the nodes compare content that they cannot read with what was first published under an id.
 func (r *Room) digest(id string, content contentHash) *v1.ContentDigest {
-	if r.Encrypted() {
-		return r.bus.keys.Digest(r.id, id, content[:])
+	if !r.Encrypted() {
+		return &v1.ContentDigest{Value: binary.BigEndian.Uint64(content[:])}
 	}
-	return &v1.ContentDigest{Value: binary.BigEndian.Uint64(content[:])}
+	if r.digester.Load() == nil {
+		r.digester.Store(r.bus.keys.NewDigester(r.id))
+	}
+	return r.digester.Load().Digest(id, content[:])
 }

@@ -27,6 +27,7 @@ type Room struct {
 	judge      judge
 	state      atomic.Pointer[State]
 	chain      atomic.Pointer[chain]
+	digester   atomic.Pointer[e2e.Digester]
 
 	// opening guards line.
 	opening chan struct{}

@@ -4,20 +4,45 @@ import (
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/binary"
-	"slices"
+	"io"
+	"sync"
 
 	v1 "unibus/v1"
 )
 
-// Digest returns the digest of the content under one of the user's message ids. Only this device can compute it, so the
-// nodes cannot test guesses. It must agree with Digester in client/src/e2e/digest.rs.
-func (k *Keys) Digest(room, id string, contentHash []byte) *v1.ContentDigest {
-	key := derive(k.identity.Signer.Seed(), "content-digest"+string(k.cluster)+room)
-	mac := func(label string, content []byte) uint64 {
-		// The zero says that the id is not shared with other users.
-		sum := hmac.New(sha256.New, key)
-		sum.Write(slices.Concat([]byte(label), content, []byte{0}, []byte(id)))
-		return binary.BigEndian.Uint64(sum.Sum(nil))
+// Digester makes the digests of content in one room. Only this device can compute them, so the nodes cannot test
+// guesses. It must agree with Digester in client/src/e2e/digest.rs, and is safe for concurrent use.
+type Digester struct{ macs sync.Pool }
+
+// keyedMAC is an HMAC with a buffer for its input and its sum. Setting the key up costs more than a digest.
+type keyedMAC struct {
+	mac interface {
+		io.Writer
+		Reset()
+		Sum([]byte) []byte
 	}
-	return &v1.ContentDigest{KeyTag: mac("tag", nil), Value: mac("value", contentHash)}
+	buffer []byte
+}
+
+// NewDigester derives the key for a room.
+func (k *Keys) NewDigester(room string) *Digester {
+	key := derive(k.identity.Signer.Seed(), "content-digest"+string(k.cluster)+room)
+	return &Digester{sync.Pool{New: func() any { return &keyedMAC{mac: hmac.New(sha256.New, key)} }}}
+}
+
+// Digest returns the digest of the content under one of the user's message ids.
+func (d *Digester) Digest(id string, contentHash []byte) *v1.ContentDigest {
+	m := d.macs.Get().(*keyedMAC)
+	defer d.macs.Put(m)
+	return &v1.ContentDigest{KeyTag: m.sum("tag", nil, id), Value: m.sum("value", contentHash, id)}
+}
+
+func (m *keyedMAC) sum(label string, content []byte, id string) uint64 {
+	m.buffer = append(append(m.buffer[:0], label...), content...)
+	// The zero says that the id is not shared with other users.
+	m.buffer = append(append(m.buffer, 0), id...)
+	m.mac.Reset()
+	m.mac.Write(m.buffer)
+	m.buffer = m.mac.Sum(m.buffer[:0])
+	return binary.BigEndian.Uint64(m.buffer)
 }
