@@ -16,6 +16,7 @@ pub struct Counters {
     sign_ins_failed: AtomicU64,
     forwarded: AtomicU64,
     ephemeral_sent: AtomicU64,
+    ephemeral_forwarded: AtomicU64,
     ephemeral_delivered: AtomicU64,
     ephemeral_dropped: AtomicU64,
     rejected: Mutex<BTreeMap<ErrorCode, u64>>,
@@ -40,6 +41,8 @@ pub struct Counted {
     pub forwarded: u64,
     /// Messages of ephemeral rooms that clients of this node sent.
     pub ephemeral_sent: u64,
+    /// Messages of ephemeral rooms that were queued for other nodes, counted once per node.
+    pub ephemeral_forwarded: u64,
     /// Number of ephemeral messages that were delivered to clients of this node.
     pub ephemeral_delivered: u64,
     /// Messages of ephemeral rooms that were dropped by a full queue or a lost connection, counted once per queue.
@@ -79,6 +82,11 @@ impl Counters {
         self.ephemeral_sent.fetch_add(count, Ordering::Relaxed);
     }
 
+    /// Counts ephemeral messages that were queued for another node.
+    pub(crate) fn ephemeral_forwarded(&self, count: u64) {
+        self.ephemeral_forwarded.fetch_add(count, Ordering::Relaxed);
+    }
+
     /// Counts ephemeral messages that were delivered to clients.
     pub(crate) fn ephemeral_delivered(&self, count: u64) {
         self.ephemeral_delivered.fetch_add(count, Ordering::Relaxed);
@@ -104,6 +112,7 @@ impl Counters {
             sign_ins_failed: read(&self.sign_ins_failed),
             forwarded: read(&self.forwarded),
             ephemeral_sent: read(&self.ephemeral_sent),
+            ephemeral_forwarded: read(&self.ephemeral_forwarded),
             ephemeral_delivered: read(&self.ephemeral_delivered),
             ephemeral_dropped: read(&self.ephemeral_dropped),
             rejected: self.rejected.lock().clone(),

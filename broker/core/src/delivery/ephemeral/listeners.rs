@@ -11,7 +11,7 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::entry_at;
-use unibus_proto::id::{ProducerId, RoomId};
+use unibus_proto::id::RoomId;
 use unibus_proto::limits::EPHEMERAL_ROOMS_PER_NODE_MAX;
 use unibus_proto::peer::{InterestFrame, RoomRepliers};
 use unibus_proto::request::{Audience, Selector, audiences};
@@ -27,6 +27,11 @@ use crate::failure::Failure;
 const ROOMS_PER_FRAME: usize = 10_000;
 /// Maximum number of repliers that one such update names. Rooms whose repliers do not fit are sent without them.
 const REPLIERS_PER_FRAME: usize = 10_000;
+/// The same limit for requesters.
+const REQUESTERS_PER_FRAME: usize = 10_000;
+/// Maximum number of requesters that an update names for one room. Each change repeats the list, so a room with more of
+/// them gets all answers instead.
+const REQUESTERS_PER_ROOM_MAX: usize = 1_024;
 /// Timeout for the other nodes to confirm which rooms have subscribers on this node.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry delay suggested to a subscriber when the node has reached its limit of ephemeral rooms with subscribers.
@@ -101,7 +106,7 @@ impl Listeners {
         state.last_id += 1;
         let id = state.last_id;
         let mailboxes = state.rooms.entry(room).or_default();
-        let is_news = mailboxes.is_empty() || mailboxes.changes_repliers(selector);
+        let is_news = mailboxes.is_changed_by(selector);
         mailboxes.insert(id, selector, mailbox);
         if is_news {
             state.queue_room_change(room, true);
@@ -135,12 +140,11 @@ impl Listeners {
         self.state().rooms.get(&room).is_some_and(RoomListeners::is_served)
     }
 
-    /// Returns true if a listener of the room would receive a direct question for `replier`.
-    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
-        let audience = Audience::Replier(replier);
-        self.state().rooms.get(&room).is_some_and(|room| {
-            !room.unfiltered.is_empty() || room.by_audience.range((audience, 0)..=(audience, u64::MAX)).next().is_some()
-        })
+    /// Returns true if a listener of the room would receive a message for any of `audiences`.
+    pub fn reaches(&self, room: RoomId, audiences: &[Audience]) -> bool {
+        let state = self.state();
+        let Some(room) = state.rooms.get(&room) else { return false };
+        !room.unfiltered.is_empty() || audiences.iter().any(|&audience| room.includes(audience))
     }
 
     /// Starts the updates that tell another node which rooms have listeners here. The returned receiver is signalled
@@ -205,18 +209,27 @@ impl RoomListeners {
         self.unfiltered.is_empty() && self.by_audience.is_empty()
     }
 
-    fn is_served(&self) -> bool {
-        self.by_audience.range((Audience::Repliers, 0)..=(Audience::Repliers, u64::MAX)).next().is_some()
+    fn includes(&self, audience: Audience) -> bool {
+        self.by_audience.range((audience, 0)..=(audience, u64::MAX)).next().is_some()
     }
 
-    /// Returns true if a further listener with this selector may change the result of [`Self::repliers`] or
-    /// [`Self::is_served`].
-    fn changes_repliers(&self, selector: Option<Selector>) -> bool {
-        match selector {
-            Some(Selector::Replier(_)) => true,
-            Some(Selector::Requester(_)) => false,
-            None => self.unfiltered.is_empty(),
-        }
+    fn is_served(&self) -> bool {
+        self.includes(Audience::Repliers)
+    }
+
+    /// Returns true if a further listener with this selector may change what the other nodes are told about the room.
+    fn is_changed_by(&self, selector: Option<Selector>) -> bool {
+        matches!(selector, Some(Selector::Replier(_))) || self.unfiltered.is_empty()
+    }
+
+    /// Returns the ids of the requesters; `None` if there are more than `count_max`.
+    fn requesters(&self, count_max: usize) -> Option<Vec<[u8; 8]>> {
+        let requester = |(audience, _): &(Audience, u64)| match *audience {
+            Audience::Requester(requester) => Some(requester.0),
+            Audience::Replier(_) | Audience::Repliers => None,
+        };
+        let ids: Vec<_> = self.by_audience.keys().filter_map(requester).take(count_max + 1).collect();
+        (ids.len() <= count_max).then_some(ids)
     }
 
     /// Returns the producers whose direct questions have a listener; `None` if a listener receives all messages.
@@ -345,7 +358,7 @@ impl Drop for Listener {
         if mailboxes.is_empty() {
             state.rooms.remove(&self.room);
             state.queue_room_change(self.room, false);
-        } else if mailboxes.changes_repliers(self.selector) {
+        } else if mailboxes.is_changed_by(self.selector) {
             state.queue_room_change(self.room, true);
         }
     }
@@ -357,6 +370,7 @@ impl Feed {
         let mut state = self.listeners.state();
         let mut frame = state.peer_updates.get_mut(&self.id).map(PeerUpdates::frame).unwrap_or_default();
         let mut space = REPLIERS_PER_FRAME;
+        let mut requester_space = REQUESTERS_PER_FRAME;
         for room_id in &frame.add {
             let room = RoomId::from_bytes(room_id).ok().and_then(|room| state.rooms.get(&room));
             if !room.is_some_and(RoomListeners::is_served) {
@@ -365,7 +379,10 @@ impl Feed {
             let Some(producers) = room.and_then(RoomListeners::repliers) else { continue };
             let Some(left) = space.checked_sub(producers.len().max(1)) else { continue };
             space = left;
-            frame.repliers.push(RoomRepliers { room_id: room_id.clone(), producers, requesters: None });
+            let requesters = room.and_then(|room| room.requesters(requester_space.min(REQUESTERS_PER_ROOM_MAX)));
+            requester_space -= requesters.as_ref().map_or(0, Vec::len);
+            let requesters = requesters.map(|ids| ids.into_flattened().into());
+            frame.repliers.push(RoomRepliers { room_id: room_id.clone(), producers, requesters });
         }
         frame
     }
@@ -386,6 +403,8 @@ impl Drop for Feed {
 
 #[cfg(test)]
 mod tests {
+    use unibus_proto::id::{ProducerId, RequesterId};
+
     use super::*;
     use crate::delivery::ephemeral::outbox::Outbox;
 
@@ -411,13 +430,35 @@ mod tests {
         let narrowed = feed.frame();
         assert!(narrowed.remove.is_empty(), "somebody listens still");
         let producers = vec![ProducerId([2; 8]).to_bytes()];
-        assert_eq!(narrowed.repliers, [RoomRepliers { room_id: ROOM.to_bytes(), producers, requesters: None }]);
+        assert_eq!(
+            narrowed.repliers,
+            [RoomRepliers { room_id: ROOM.to_bytes(), producers, requesters: Some(Bytes::new()) }]
+        );
         drop(two);
         assert!(woken.try_recv().is_ok());
         assert_eq!(feed.frame().remove, [ROOM.to_bytes()]);
         drop((before, feed));
         let state = listeners.state();
         assert!(state.rooms.is_empty() && state.peer_updates.is_empty());
+    }
+
+    #[test]
+    fn requesters_are_named_until_a_room_has_too_many() {
+        let listeners = Arc::<Listeners>::default();
+        let (mailbox, _woken) = Mailbox::new();
+        let (feed, _feed_woken) = listeners.feed();
+        let listen = |number: usize| {
+            let selector = Selector::Requester(RequesterId((number as u64).to_be_bytes()));
+            listeners.listen(ROOM, Some(selector), &mailbox).expect("there is room")
+        };
+        let named = || feed.frame().repliers[0].requesters.as_ref().map(|ids| ids.len() / 8);
+
+        let _all: Vec<_> = (0..REQUESTERS_PER_ROOM_MAX).map(listen).collect();
+        assert_eq!(named(), Some(REQUESTERS_PER_ROOM_MAX));
+        let further = listen(REQUESTERS_PER_ROOM_MAX);
+        assert_eq!(named(), None);
+        drop(further);
+        assert_eq!(named(), Some(REQUESTERS_PER_ROOM_MAX));
     }
 
     #[test]

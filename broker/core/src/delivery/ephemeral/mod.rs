@@ -1,7 +1,8 @@
 //! Ephemeral rooms. Their messages bypass Raft and are never stored, so delivery is fast and happens at most once.
 //!
 //! A message goes from the node that accepted it to the nodes that have subscribers of its room, on a separate stream
-//! per pair of nodes. Nothing here waits: a full bounded queue drops its oldest messages, and counts them.
+//! per pair of nodes. A message of a request goes only to the nodes of its addressees. Nothing here waits: a full
+//! bounded queue drops its oldest messages, and counts them.
 //!
 //! - [`lease`] decides when this node is recent enough to check access rights against its local replicas;
 //! - [`listeners`] holds the subscriptions of this node, and what the other nodes were told of them;
@@ -16,6 +17,7 @@ pub mod outbox;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -23,7 +25,8 @@ use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use unibus_proto::id::{GroupId, Handle, NodeId, ProducerId, RoomId};
 use unibus_proto::peer::{EphemeralBatch, EphemeralFrame, ephemeral_frame::Frame};
-use unibus_proto::request::Selector;
+use unibus_proto::request::{Audience, Selector};
+use unibus_proto::v1::{NodeStatus, Placement};
 use unibus_raft_store::Identity;
 use unibus_raft_store::env::{Env, spawn};
 
@@ -37,16 +40,24 @@ use outbox::Outbox;
 
 /// Maximum number of notices of undelivered questions that wait to be sent. They take about 1 MiB.
 const NOTICES_MAX: usize = 4_096;
+/// Round-trip time up to which the nodes count as near each other. A client then reaches each of them about equally
+/// fast, so it loses nothing by changing its node.
+const NEAR_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
 
-/// The nodes that may have a receiver for a question, as far as this node knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// Only this node.
-    Here,
-    /// Only this other node.
-    Peer(NodeId),
-    /// Several nodes.
-    Everywhere,
+/// The nodes that may have a receiver for a message of a request, as far as this node knows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    has_this_node: bool,
+    peers: Vec<NodeId>,
+    /// True for a direct question that exists only once, and is therefore returned if it reaches nobody.
+    is_only_copy: bool,
+}
+
+impl Route {
+    /// Makes this the route of a direct question.
+    pub fn for_direct_question(self) -> Self {
+        Self { is_only_copy: usize::from(self.has_this_node) + self.peers.len() == 1, ..self }
+    }
 }
 
 /// Sends and receives the ephemeral messages of this node. Clones share all state.
@@ -176,47 +187,53 @@ impl<E: Env> Ephemeral<E> {
         self.inner.listeners.is_served(room) || self.outboxes().values().any(|outbox| outbox.is_served(room))
     }
 
-    /// Returns the route of a question for `replier`, or `None` if this node knows no subscriber that may receive it.
-    pub fn route_to(&self, room: RoomId, replier: ProducerId) -> Option<Route> {
-        let here = self.inner.listeners.reaches(room, replier).then_some(Route::Here);
+    /// Returns true if the requests of all clients should move to the peer `leader`, because the nodes are near each
+    /// other, and no node reaches more of them than that one.
+    pub fn may_gather_requests_at(&self, leader: NodeId) -> bool {
+        let peers = self.inner.shards.peers();
+        peers.round_trip() <= NEAR_ROUND_TRIP_MAX
+            && peers.reports(NodeStatus::placement).get(&leader) == Some(&Placement::Near)
+    }
+
+    /// Returns the route of a message for any of `audiences`, or `None` if this node knows no subscriber that may
+    /// receive it.
+    pub fn route_to(&self, room: RoomId, audiences: &[Audience]) -> Option<Route> {
+        let has_this_node = self.inner.listeners.reaches(room, audiences);
         let outboxes = self.outboxes();
-        let peers = outboxes.iter().filter(|(_, outbox)| outbox.reaches(room, replier));
-        here.into_iter().chain(peers.map(|(&peer, _)| Route::Peer(peer))).reduce(|_, _| Route::Everywhere)
+        let reached = outboxes.iter().filter(|(_, outbox)| outbox.reaches(room, audiences));
+        let peers: Vec<NodeId> = reached.map(|(&peer, _)| peer).collect();
+        (has_this_node || !peers.is_empty()).then_some(Route { has_this_node, peers, is_only_copy: false })
     }
 
-    /// Sends messages to the nodes with subscribers of their room; returns the number of nodes. Only direct questions
-    /// may take another route than [`Route::Everywhere`]. They then exist once, and are returned if they reach nobody.
-    pub fn send(&self, burst: &Burst, route: Route) -> u32 {
-        match route {
-            Route::Here => self.deliver_locally(burst, true).into(),
-            Route::Peer(peer) => self.send_questions(burst, peer).into(),
-            Route::Everywhere => {
-                let here = u32::from(self.deliver_locally(burst, false));
-                here + self.send_to_peers(burst, Frame::Batch)
-            }
+    /// Sends messages along a route, or without one to all nodes with subscribers of their room. Returns the number of
+    /// nodes.
+    pub fn send(&self, burst: &Burst, route: Option<&Route>) -> u32 {
+        let is_only_copy = route.is_some_and(|route| route.is_only_copy);
+        let is_for_this_node = route.is_none_or(|route| route.has_this_node);
+        let is_delivered_here = is_for_this_node && self.deliver_locally(burst, is_only_copy);
+
+        let frame = || Frame::Batch(EphemeralBatch { is_only_copy, ..to_batch(burst) });
+        let peers = self.send_to_peers(burst, frame, |peer| route.is_none_or(|route| route.peers.contains(&peer)));
+        // The peer has stopped listening since the route was chosen.
+        if is_only_copy && !is_for_this_node && peers == 0 {
+            return_questions(burst, &self.inner.notices);
         }
+        u32::from(is_delivered_here) + peers
     }
 
-    /// Sends direct questions to one peer, or returns them if it has stopped listening. Returns true if they were sent.
-    fn send_questions(&self, questions: &Burst, peer: NodeId) -> bool {
-        let frame = encode_frame(Frame::Batch(EphemeralBatch { is_only_copy: true, ..to_batch(questions) }));
-        let dropped =
-            self.outboxes().get(&peer).and_then(|outbox| outbox.offer(questions.room, &frame, questions.count));
-        match dropped {
-            Some(dropped) => self.inner.counters.ephemeral_dropped(dropped),
-            None => return_questions(questions, &self.inner.notices),
-        }
-        dropped.is_some()
-    }
-
-    /// Sends messages in a frame of the given kind to all peers that listen to their room; returns the number of peers.
-    fn send_to_peers(&self, burst: &Burst, kind: fn(EphemeralBatch) -> Frame) -> u32 {
+    /// Sends the frame with some messages to the chosen peers that listen to their room; returns the number of peers.
+    fn send_to_peers(&self, burst: &Burst, frame: impl FnOnce() -> Frame, is_chosen: impl Fn(NodeId) -> bool) -> u32 {
         let mut peers = 0;
-        let frame = LazyCell::new(|| encode_frame(kind(to_batch(burst))));
-        for outbox in self.outboxes().values().filter(|outbox| outbox.listens_to(burst.room)) {
-            let Some(dropped) = outbox.offer(burst.room, &frame, burst.count) else { continue };
-            peers += 1;
-            self.inner.counters.ephemeral_dropped(dropped);
+        let frame = LazyCell::new(|| encode_frame(frame()));
+        for (&peer, outbox) in self.outboxes().iter() {
+            if is_chosen(peer)
+                && outbox.listens_to(burst.room)
+                && let Some(dropped) = outbox.offer(burst.room, &frame, burst.count)
+            {
+                peers += 1;
+                self.inner.counters.ephemeral_forwarded(burst.count.into());
+                self.inner.counters.ephemeral_dropped(dropped);
+            }
         }
         peers
     }
@@ -230,7 +247,7 @@ impl<E: Env> Ephemeral<E> {
                 Some(notice) = queued.recv() => notice,
             };
             self.inner.listeners.deliver_notices(&notice);
-            self.send_to_peers(&notice, Frame::Undelivered);
+            self.send_to_peers(&notice, || Frame::Undelivered(to_batch(&notice)), |_| true);
         }
     }
 

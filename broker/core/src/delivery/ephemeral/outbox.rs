@@ -7,9 +7,10 @@ use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
-use unibus_proto::id::{ProducerId, RoomId};
+use unibus_proto::id::{ProducerId, RequesterId, RoomId};
 use unibus_proto::limits::{EPHEMERAL_QUEUE_BYTES_MAX, EPHEMERAL_ROOMS_PER_NODE_MAX};
 use unibus_proto::peer::{EphemeralFrame, InterestFrame, ephemeral_frame::Frame};
+use unibus_proto::request::Audience;
 
 /// Bytes that each queued frame counts towards the queue's limit, in addition to its own size.
 const FRAME_OVERHEAD_BYTES: usize = 64;
@@ -36,8 +37,20 @@ struct OutboxState {
 struct Subscribers {
     /// The repliers among them, or `None` if any direct question may have a receiver.
     repliers: Option<BTreeSet<ProducerId>>,
+    /// The requesters among them, or `None` if any answer may have a receiver.
+    requesters: Option<BTreeSet<RequesterId>>,
     /// False if the peer has said that none of them is a replier.
     is_served: bool,
+}
+
+impl Subscribers {
+    fn may_include(&self, audience: &Audience) -> bool {
+        match audience {
+            Audience::Requester(id) => self.requesters.as_ref().is_none_or(|known| known.contains(id)),
+            Audience::Replier(id) => self.repliers.as_ref().is_none_or(|known| known.contains(id)),
+            Audience::Repliers => self.repliers.as_ref().is_none_or(|known| !known.is_empty()),
+        }
+    }
 }
 
 impl Outbox {
@@ -52,10 +65,9 @@ impl Outbox {
         self.state().rooms.contains_key(&room)
     }
 
-    /// Returns true if a subscriber on the peer may receive a direct question for `replier`.
-    pub fn reaches(&self, room: RoomId, replier: ProducerId) -> bool {
-        let state = self.state();
-        state.rooms.get(&room).is_some_and(|known| known.repliers.as_ref().is_none_or(|known| known.contains(&replier)))
+    /// Returns true if a subscriber on the peer may receive a message for any of `audiences`.
+    pub fn reaches(&self, room: RoomId, audiences: &[Audience]) -> bool {
+        self.state().rooms.get(&room).is_some_and(|known| audiences.iter().any(|audience| known.may_include(audience)))
     }
 
     /// Returns true if a subscriber of the room on the peer is a replier.
@@ -95,7 +107,7 @@ impl Outbox {
             state.rooms.remove(&room);
         }
         for room in said.add.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
-            state.rooms.insert(room, Subscribers { repliers: None, is_served: true });
+            state.rooms.insert(room, Subscribers { repliers: None, requesters: None, is_served: true });
         }
         for room in said.unserved.iter().filter_map(|room| RoomId::from_bytes(room).ok()) {
             state.rooms.entry(room).and_modify(|known| known.is_served = false);
@@ -105,6 +117,8 @@ impl Outbox {
                 && let Some(known) = state.rooms.get_mut(&id)
             {
                 known.repliers = Some(room.producers.iter().filter_map(|id| ProducerId::from_bytes(id).ok()).collect());
+                known.requesters =
+                    room.requesters.as_ref().map(|ids| ids.as_chunks().0.iter().copied().map(RequesterId).collect());
             }
         }
         state.version_to_confirm = Some(said.version);
@@ -182,6 +196,19 @@ mod tests {
         assert!(outbox.learn(remove));
         assert!(!outbox.listens_to(ROOM));
         assert_eq!(outbox.offer(ROOM, &frame, 1), None);
+    }
+
+    #[test]
+    fn a_peer_that_lists_no_requesters_gets_every_answer() {
+        let (outbox, _woken) = Outbox::new();
+        let reached = |requesters: Option<Bytes>| {
+            let listed = unibus_proto::peer::RoomRepliers { room_id: ROOM.to_bytes(), producers: vec![], requesters };
+            assert!(outbox.learn(InterestFrame { repliers: vec![listed], ..interest(1, true, &[ROOM]) }));
+            [1, 2, 3].map(|id| outbox.reaches(ROOM, &[Audience::Requester(RequesterId([id; 8]))]))
+        };
+        assert_eq!(reached(None), [true; 3]);
+        assert_eq!(reached(Some(Bytes::new())), [false; 3]);
+        assert_eq!(reached(Some([[1; 8], [3; 8]].concat().into())), [true, false, true]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use unibus_machine::is_ephemeral;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::ChunkWriter;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
-use unibus_proto::request::{DIRECT, REQUEST, addressee, is_marked, kind};
+use unibus_proto::request::{Audience, DIRECT, REQUEST, addressee, audiences, is_marked, kind};
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
     Accepted, Delivery, FindReplierRequest, FindReplierResponse, OutgoingMessage, PublishOutcome, PublishRequest,
@@ -50,7 +50,7 @@ impl<E: Env> Service<E> {
                 }
             };
             let delivery = build_delivery((user, device), &request.producer_id, number, message, time_ms);
-            writer.push(self, &delivery.encode_to_vec(), route);
+            writer.push(self, &delivery, route);
             record_accepted(&mut outcomes, number);
         }
         writer.flush(self);
@@ -90,14 +90,19 @@ impl<E: Env> Service<E> {
         Ok(replica.view(|machine| machine.refusals(room, device, messages)))
     }
 
-    /// Returns the nodes that get a message, or rejects a question that no known subscriber would receive. That
-    /// question is sent nowhere, so its requester may ask another replier even if this node's knowledge is out of date.
-    fn route_of(&self, permit: &Permit, message: &OutgoingMessage) -> Result<Route, Reject> {
-        let Some((REQUEST, id)) = kind(&message.headers) else { return Ok(Route::Everywhere) };
-        let Some(replier) = addressee(&message.headers) else { return Ok(Route::Everywhere) };
-        if let Some(route) = self.inner.ephemeral.route_to(permit.room, replier) {
+    /// Returns the route of a message, or `None` if all nodes with subscribers get it. A question that no known
+    /// subscriber would receive is rejected and sent nowhere, so its requester may ask another replier even if this
+    /// node's knowledge is out of date.
+    fn route_of(&self, permit: &Permit, message: &OutgoingMessage) -> Result<Option<Route>, Reject> {
+        let headers = &message.headers;
+        let Some((kind, id)) = kind(headers) else { return Ok(None) };
+        let route_to = |audiences: &[Audience]| self.inner.ephemeral.route_to(permit.room, audiences);
+        let route_to_audiences = || route_to(&audiences(headers).collect::<Vec<_>>());
+        let Some(replier) = addressee(headers).filter(|_| kind == REQUEST) else { return Ok(route_to_audiences()) };
+        if let Some(route) = route_to(&[Audience::Replier(replier)]) {
             // A question after a search also releases the offers of the other repliers.
-            return Ok(if is_marked(&message.headers, DIRECT, id) { route } else { Route::Everywhere });
+            let is_direct = is_marked(headers, DIRECT, id);
+            return Ok(if is_direct { Some(route.for_direct_question()) } else { route_to_audiences() });
         }
         let message = format!(
             "request to {}: replier {replier} is no longer subscribed, so nothing was sent; search for another replier",
@@ -130,21 +135,21 @@ struct BurstWriter {
     chunk: ChunkWriter,
     count: u32,
     /// The route of all messages in `chunk`.
-    route: Route,
+    route: Option<Route>,
     nodes_reached: u32,
 }
 
 impl BurstWriter {
     fn new(room: RoomId) -> Self {
-        Self { room, chunk: ChunkWriter::default(), count: 0, route: Route::Everywhere, nodes_reached: 0 }
+        Self { room, chunk: ChunkWriter::default(), count: 0, route: None, nodes_reached: 0 }
     }
 
-    fn push<E: Env>(&mut self, service: &Service<E>, delivery: &[u8], route: Route) {
-        if route != self.route || self.chunk.bytes() + delivery.len() > CHUNK_BYTES {
+    fn push<E: Env>(&mut self, service: &Service<E>, delivery: &Delivery, route: Option<Route>) {
+        if route != self.route || self.chunk.bytes() + delivery.encoded_len() > CHUNK_BYTES {
             self.flush(service);
         }
         self.route = route;
-        self.chunk.push(delivery);
+        self.chunk.encode(delivery);
         self.count += 1;
     }
 
@@ -152,7 +157,7 @@ impl BurstWriter {
         if self.count > 0 {
             let bytes = std::mem::take(&mut self.chunk).finish();
             let burst = Burst::new(self.room, std::mem::take(&mut self.count), bytes);
-            self.nodes_reached = self.nodes_reached.max(service.inner.ephemeral.send(&burst, self.route));
+            self.nodes_reached = self.nodes_reached.max(service.inner.ephemeral.send(&burst, self.route.as_ref()));
         }
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use unibus_machine::is_ephemeral;
+use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::request::Selector;
 use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subscribe_response};
 use unibus_raft_store::env::Env;
@@ -13,7 +14,7 @@ use super::Subscription;
 use super::stream::to_subscribe_response;
 use crate::delivery::ephemeral::Listening;
 use crate::delivery::ephemeral::listeners::Listener;
-use crate::delivery::fanout::{Burst, CHUNK_BYTES, Unwritten};
+use crate::delivery::fanout::{Burst, CHUNK_BYTES, Item, Unwritten};
 use crate::service::permit::Permit;
 use crate::service::{Failure, Outcome};
 
@@ -65,27 +66,42 @@ impl<E: Env> Subscription<E> {
         self.unwritten = Some(unwritten);
     }
 
-    /// Queues ephemeral messages for the subscriber, if this node is up to date enough to check access (it holds the
-    /// leases) and the user may still read the room.
-    pub(super) fn deliver_burst(&mut self, burst: Burst) -> Outcome<()> {
-        let Some(followed) = self.rooms.get(&burst.room) else { return Ok(()) };
-        let Some(listening) = &followed.listening else { return Ok(()) };
+    /// Queues `first` and the ephemeral messages of the same room that wait directly behind it, if the subscriber may
+    /// receive them. All have arrived before that check, so one check covers them.
+    pub(super) fn deliver_bursts(&mut self, first: Burst) -> Outcome<()> {
+        let room = first.room;
+        let Some((shard, subject)) = self.check_ephemeral_access(room)? else { return Ok(()) };
+        let mut messages = first.count;
+        self.queue_burst(first, &subject);
+        let is_same_room = |item: &Item| matches!(item, Item::Ephemeral(burst) if burst.room == room);
+        while self.pending_items.front().is_some_and(is_same_room)
+            && let Some(Item::Ephemeral(burst)) = self.pending_items.pop_front()
+        {
+            messages += burst.count;
+            self.queue_burst(burst, &subject);
+        }
+        self.service.counters().ephemeral_delivered(messages.into());
+        self.advise_after(messages, shard);
+        Ok(())
+    }
+
+    /// Returns the shard and the subject of an ephemeral room if the user may still read it. Fails unless this node is up
+    /// to date enough to decide that (it holds the leases).
+    fn check_ephemeral_access(&self, room: RoomId) -> Outcome<Option<(GroupId, Arc<str>)>> {
+        let Some(followed) = self.rooms.get(&room) else { return Ok(None) };
+        let Some(listening) = &followed.listening else { return Ok(None) };
         if !listening.holds() {
             return Err(self.service.inner.ephemeral.refusal(followed.shard, &self.user));
         }
         // Only the shard knows: the room may be newer than this node's directory. If the user may not read it, the
         // notice that ends it is on its way.
         let replica = self.service.shards().group(followed.shard)?;
-        let access = replica.view(|machine| machine.room_access(burst.room, &self.user));
-        if access.is_some_and(|(_, may)| may.subscribe) || mutants::is("removal-unnoticed") {
-            let subject = followed.subject.clone();
-            self.service.counters().ephemeral_delivered(u64::from(burst.count));
-            self.queue_burst(burst, subject);
-        }
-        Ok(())
+        let access = replica.view(|machine| machine.room_access(room, &self.user));
+        let may_read = access.is_some_and(|(_, may)| may.subscribe) || mutants::is("removal-unnoticed");
+        Ok(may_read.then(|| (followed.shard, followed.subject.clone())))
     }
 
-    fn queue_burst(&mut self, burst: Burst, subject: Arc<str>) {
+    fn queue_burst(&mut self, burst: Burst, subject: &Arc<str>) {
         match (burst.returnable, &self.unwritten) {
             (Some(question), Some(unwritten)) => unwritten.hold(question),
             (Some(question), None) => question.mark_delivered(),
@@ -102,7 +118,7 @@ impl<E: Env> Subscription<E> {
             return last.push(burst.bytes);
         }
         self.last_batch_bytes = burst.bytes.len();
-        let mut batch = DeliveryBatch::new(room_id, subject);
+        let mut batch = DeliveryBatch::new(room_id, subject.clone());
         batch.push(burst.bytes);
         self.pending_responses.push_back(to_subscribe_response(subscribe_response::Item::Ephemeral(batch)));
     }

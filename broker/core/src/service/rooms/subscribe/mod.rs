@@ -7,6 +7,7 @@
 //! A subscription follows the rooms that its user may read. A notice about members or grants only prompts a new check of
 //! that right, and `membership.rs` decides where a room begins or continues.
 
+mod advice;
 mod ephemeral;
 mod membership;
 mod position;
@@ -32,6 +33,7 @@ use crate::delivery::ephemeral::listeners::Listener;
 use crate::delivery::fanout::{Item, Mailbox, Registration, Unwritten};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
+use advice::Advice;
 
 /// Maximum number of rooms per subscription, which bounds the state that it keeps.
 const ROOMS_PER_SUBSCRIPTION_MAX: usize = 20_000;
@@ -57,6 +59,7 @@ pub struct Subscription<E: Env> {
     entries_max: Option<u64>,
     /// Restricts the messages of ephemeral rooms to those that are addressed to one requester or replier.
     selector: Option<Selector>,
+    advice: Advice<E>,
     /// The direct questions that the subscriber's connection has not written yet, if it reports its writes.
     unwritten: Option<Arc<Unwritten>>,
     mailbox: Arc<Mailbox>,
@@ -172,6 +175,7 @@ impl<E: Env> Service<E> {
             until_end: request.until_end,
             entries_max,
             selector,
+            advice: Advice::new(),
             unwritten: None,
             mailbox,
             wake_receiver,
@@ -190,6 +194,12 @@ impl<E: Env> Service<E> {
             ended: false,
         };
         subscription.open(&resume).await?;
+        // A requester or replier that has lost its node must not wait for the confirmation of that very node.
+        let is_failover = selector.is_some() && !resume.positions.is_empty() && !request.is_move;
+        let is_listed = |followed: &FollowedRoom<E>| followed.listening.is_some() || followed.announcement.is_some();
+        if !is_failover && subscription.rooms.values().any(is_listed) {
+            self.inner.ephemeral.told().await;
+        }
 
         let opening = (request.accepts_interruptions && !resume.has_origin).then(|| subscription.opening(&resume));
         if restore.is_some() || opening.is_some() {
@@ -237,9 +247,6 @@ impl<E: Env> Subscription<E> {
                 self.remember_log_times(resume);
                 self.open_matching_rooms(resume).await?;
             }
-        }
-        if self.rooms.values().any(|followed| followed.listening.is_some() || followed.announcement.is_some()) {
-            self.service.inner.ephemeral.told().await;
         }
         Ok(())
     }

@@ -151,7 +151,7 @@ impl<E: Env> Subscription<E> {
             Item::Member(room) => self.recheck_room(room).await,
             Item::Access => self.recheck_device().await,
             Item::Reset | Item::Rights => self.recheck_everything().await,
-            Item::Ephemeral(burst) => self.deliver_burst(burst),
+            Item::Ephemeral(burst) => self.deliver_bursts(burst),
             Item::Lease => self.check_leases(),
         }
     }
