@@ -26,7 +26,7 @@ use super::stream::StreamReply;
 use crate::message::ack::Ack;
 use crate::transport::core::Core;
 use crate::transport::failover::Failover;
-use crate::transport::nodes::Target;
+use crate::transport::nodes::RequestNode;
 use crate::transport::trace;
 use crate::{ClientEvent, Error, ErrorCode};
 
@@ -52,11 +52,19 @@ pub(super) struct EphemeralTask {
 struct BatchSender {
     core: Arc<Core>,
     timeout: Duration,
+    request_node: Arc<RequestNode>,
 }
 
 impl EphemeralTask {
-    pub fn new(core: Arc<Core>, room: RoomId, producer: ProducerId, timeout: Duration, inbox: Inbox) -> Self {
-        let sender = BatchSender { core, timeout };
+    pub fn new(
+        core: Arc<Core>,
+        room: RoomId,
+        producer: ProducerId,
+        timeout: Duration,
+        request_node: Arc<RequestNode>,
+        inbox: Inbox,
+    ) -> Self {
+        let sender = BatchSender { core, timeout, request_node };
         Self { sender, room, producer, inbox, next_number: 1, deferred: DeferredBatches::new() }
     }
 
@@ -155,6 +163,8 @@ impl BatchSender {
                 Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
+            // The subscription names its node again as soon as it hears from it.
+            self.request_node.set(None);
             if failover.should_sign_in_again(&self.core, generation, &error).await {
                 continue;
             }
@@ -175,7 +185,7 @@ impl BatchSender {
         failover: &mut Failover,
         request: PublishRequest,
     ) -> Result<PublishResponse, (u64, Error)> {
-        let node = self.core.node(&self.core.target(Target::Any)).await.map_err(|error| (0, error))?;
+        let node = self.core.node(&self.core.target(self.request_node.target())).await.map_err(|error| (0, error))?;
         let stream = match self.core.publish_stream(&node).await {
             Ok(stream) => stream,
             Err((generation, error)) => {

@@ -24,6 +24,7 @@ use super::signer::Signer;
 use crate::e2e::RoomSealer;
 use crate::message::ack::AckFuture;
 use crate::message::outgoing::Outgoing;
+use crate::transport::nodes::RequestNode;
 use crate::transport::platform::random;
 use crate::transport::{retries, trace};
 use crate::{Ack, Client, Error, ErrorCode, Message, Receipt, ResumePoint, RoomKey};
@@ -175,11 +176,12 @@ impl PublisherBuilder {
         let ids_reach_ms = Arc::new(AtomicU64::new(room.ids_reach_ms));
         let losses = Arc::new(AtomicU64::new(0));
         let is_retired = Arc::new(AtomicBool::new(false));
+        let request_node = Arc::<RequestNode>::default();
         if room.policy.is_some_and(|policy| !policy.persist) {
             if has_caller_chosen_id {
                 return Err(not_resumable_error(&room));
             }
-            let actor = EphemeralTask::new(core, room_id, producer_id, self.timeout, inbox);
+            let actor = EphemeralTask::new(core, room_id, producer_id, self.timeout, request_node.clone(), inbox);
             platform.spawn_io(Box::pin(actor.run()));
         } else {
             if self.continues_run {
@@ -222,6 +224,7 @@ impl PublisherBuilder {
             timeout: self.timeout,
             ttl: self.ttl,
             is_retired,
+            request_node,
             window: WindowHandle::new(commands, losses),
             queue: SealingQueue::default(),
             sealing: None,
@@ -263,6 +266,8 @@ pub struct Publisher {
     /// The time to live of the messages that have none of their own.
     pub(super) ttl: Option<Duration>,
     is_retired: Arc<AtomicBool>,
+    /// The node to which the messages of an ephemeral room go. Only requesters and repliers name one.
+    pub(crate) request_node: Arc<RequestNode>,
     pub(super) window: WindowHandle,
     queue: SealingQueue,
     /// The handle to the background task that encrypts the messages; `None` if they are sent unencrypted.

@@ -3,6 +3,9 @@
 //!
 //! With a keyring, the task sends each message at once, and those that already wait as a run if the readers allow it.
 //! If keys travel in letters, it seals all waiting messages together, so that they share the writes to the key store.
+//!
+//! The messages of consecutive requests are sent at once, and acknowledged late. Those of concurrent requests are *paced*
+//! instead: the task waits for a nearby node's acknowledgement, and the messages that arrive meanwhile share a signature.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,6 +28,11 @@ const SEAL_BATCH_SIZE: usize = RUN_MESSAGES_MAX;
 /// A run ends once its bodies have this many bytes. Its first message waits while the others are encrypted, and the
 /// signature is a negligible part of that much work.
 const RUN_BYTES_TARGET: usize = 256 << 10;
+/// Round-trip time up to which the messages of requests are paced. A longer wait would cost more than the signatures of
+/// a full run.
+const PACED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
+/// Number of single messages in a row after which pacing ends, because the requests no longer seem to be concurrent.
+const PACED_SINGLES_MAX: u32 = 8;
 
 impl SealingStage {
     /// Spawns the task that encrypts messages and passes them on to the send queue of `publisher`.
@@ -40,6 +48,7 @@ impl SealingStage {
             in_flight: VecDeque::new(),
             session: None,
             stored_sealed_at: Duration::ZERO,
+            paced_singles_left: 0,
         };
         let (sender, queue) = mpsc::unbounded_channel();
         platform.spawn(Box::pin(task.run(queue)));
@@ -62,6 +71,8 @@ struct SealingTask {
     session: Option<KeyringSession>,
     /// The monotonic time at which the last message that `session` has recorded as stored was encrypted.
     stored_sealed_at: Duration,
+    /// Number of single messages of requests that are still paced.
+    paced_singles_left: u32,
 }
 
 struct InFlightMessage {
@@ -69,6 +80,17 @@ struct InFlightMessage {
     receipt: Receipt,
     place: SessionPlace,
     sealed_at: Duration,
+    /// True while a run that is not full must wait for this message's answer.
+    is_paced: bool,
+}
+
+impl InFlightMessage {
+    /// Waits for the answer, and keeps it for its turn: earlier messages may still wait for a deferred one.
+    async fn await_answer(&mut self) {
+        let (done, receipt) = Receipt::pending();
+        drop(done.send(std::mem::replace(&mut self.receipt, receipt).await));
+        self.is_paced = false;
+    }
 }
 
 impl SealingTask {
@@ -77,6 +99,12 @@ impl SealingTask {
         loop {
             while let Ok(more) = queue.try_recv() {
                 self.waiting.extend(more);
+            }
+            if self.waiting.len() < RUN_MESSAGES_MAX
+                && let Some(newest) = self.in_flight.back_mut().filter(|newest| newest.is_paced)
+            {
+                newest.await_answer().await;
+                continue;
             }
             if let Some(first) = self.waiting.front() {
                 if let Err(error) =
@@ -145,6 +173,7 @@ impl SealingTask {
     }
 
     async fn seal_and_send(&mut self, messages: Vec<PendingMessage>, now_ms: u64) {
+        let is_paced = self.decide_pacing(&messages);
         let session = self.session.as_mut().expect("there is a session");
         let sealed_at = self.platform.now();
         if sealed_at > self.stored_sealed_at + STATED_PLACE_AGE_MAX {
@@ -153,7 +182,7 @@ impl SealingTask {
         let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
         let sealed = self.sealer.seal(session, &plaintexts, now_ms);
         // The next session waits for the acknowledgements of this one.
-        let may_defer_acks = session.is_usable(now_ms);
+        let may_defer_acks = session.is_usable(now_ms) && !is_paced;
 
         for (message, (mut sealed, place)) in messages.into_iter().zip(sealed) {
             sealed.defers_ack = may_defer_acks && message.plaintext.defers_ack;
@@ -163,10 +192,25 @@ impl SealingTask {
                 None => self.window.send(sealed).await,
             };
             match sent {
-                Ok(receipt) => self.in_flight.push_back(InFlightMessage { message, receipt, place, sealed_at }),
+                Ok(receipt) => {
+                    self.in_flight.push_back(InFlightMessage { message, receipt, place, sealed_at, is_paced })
+                }
                 Err(error) => message.finish(Err(error)),
             }
         }
+    }
+
+    /// Returns whether the next messages should wait for the acknowledgement of these, which are sealed together.
+    fn decide_pacing(&mut self, messages: &[PendingMessage]) -> bool {
+        if self.is_stored || !messages.iter().all(|message| message.plaintext.defers_ack) {
+            return false;
+        }
+        self.paced_singles_left = match messages.len() {
+            1 => self.paced_singles_left.saturating_sub(1),
+            _ => PACED_SINGLES_MAX,
+        };
+        self.paced_singles_left > 0
+            && self.sealer.sealer.client().core.nodes().round_trip_in_use() <= PACED_ROUND_TRIP_MAX
     }
 
     fn retries_end(&self) -> Duration {

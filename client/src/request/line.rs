@@ -302,7 +302,8 @@ impl RequestChannel {
             Arc::new(Self { client, id, subject, publisher, requester, invitations, state: Mutex::new(state) });
         channel.require_no_consumers_if_stored().await?;
 
-        let mut listener = Listener::open(&bus, &channel.subject, id, Selector::Requester(requester)).await?;
+        let mut listener =
+            Listener::open(&bus, &channel.subject, &channel.publisher, Selector::Requester(requester)).await?;
         listener.invitations = Some(channel.invitations.clone());
         bus.request_channels().insert(&channel);
         bus.client.core.platform.spawn(channel.clone().run(listener).boxed());
@@ -457,11 +458,17 @@ impl RequestTransport for RunningRequest {
 }
 
 impl Listener {
-    /// Subscribes to the room from now on.
-    pub async fn open(bus: &Unibus, subject: &Subject, room: RoomId, selector: Selector) -> Result<Self, Error> {
+    /// Subscribes to the room of `publisher` from now on. The publisher then follows the subscription from node to node.
+    pub async fn open(
+        bus: &Unibus,
+        subject: &Subject,
+        publisher: &RoomPublisher,
+        selector: Selector,
+    ) -> Result<Self, Error> {
+        let room = parse_room_id(publisher.room())?;
         let opener = Opener::new(bus.keys());
         let filter = single_room_filter(subject);
-        let subscription = bus.client.subscribe_as(&filter, selector).await?;
+        let subscription = bus.client.subscribe_as(&filter, selector, publisher.publisher.request_node.clone()).await?;
         let own_device = bus.client.core.identity.device_id();
         Ok(Self {
             room,

@@ -91,7 +91,7 @@ impl Unibus {
         let is_stored = publisher.room().policy.is_some_and(|policy| policy.persist);
         // The selector applies only in an ephemeral room, where the producer never changes.
         let selector = Selector::Replier(publisher.resume_point().producer());
-        let listener = Listener::open(self, &subject, room, selector).await?;
+        let listener = Listener::open(self, &subject, &publisher, selector).await?;
         let publisher = Mutex::new(Some(Arc::new(publisher)));
         let sender = Arc::new(ServiceSender { bus: self.clone(), subject, room, is_stored, publisher });
         let settings = Settings { parallel: 1, requests_max: u64::MAX, is_direct: true };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,6 +34,24 @@ pub(crate) enum Target {
     Prefer(NodeId),
     /// The node with this name or address, and no other.
     Only(String),
+}
+
+/// The node that serves the subscription of a requester or replier, whose publisher then uses that node too.
+#[derive(Debug, Default)]
+pub(crate) struct RequestNode(AtomicU64);
+
+impl RequestNode {
+    /// Records the node from which the subscription has just heard, or with `None` that this node has failed.
+    pub fn set(&self, node: Option<NodeId>) {
+        self.0.store(node.map_or(0, |node| node.0), Ordering::Relaxed);
+    }
+
+    pub fn target(&self) -> Target {
+        match self.0.load(Ordering::Relaxed) {
+            0 => Target::Any,
+            node => Target::Prefer(NodeId(node)),
+        }
+    }
 }
 
 /// A node that was picked for a call: its address, its name for error messages, and the connection to it.
@@ -244,6 +263,13 @@ impl NodeDirectory {
         Ok(self.connect(platform, at))
     }
 
+    /// Picks the node with this id. Returns `None` if its address is unknown, or the node is being avoided.
+    pub fn pick_working(&mut self, platform: &SharedPlatform, id: NodeId) -> Option<Node> {
+        let now = platform.now();
+        let at = self.known_nodes.iter().position(|entry| entry.id == Some(id) && entry.usable_at() <= now)?;
+        Some(self.connect(platform, at))
+    }
+
     /// Picks a node for which `is_asked` is false, preferably a working one. Returns `None` if all nodes were asked.
     pub fn pick_unasked(&mut self, platform: &SharedPlatform, is_asked: impl Fn(&Arc<str>) -> bool) -> Option<Node> {
         let (now, count) = (platform.now(), self.known_nodes.len());
@@ -325,6 +351,12 @@ impl NodeDirectory {
     /// Returns the round-trip time to the node at which the client last signed in.
     pub fn round_trip(&self) -> Duration {
         self.round_trip
+    }
+
+    /// Returns the round-trip time to the node that calls currently go to.
+    pub fn round_trip_in_use(&self) -> Duration {
+        let link = self.known_nodes.get(self.preferred_index).and_then(|entry| entry.link.as_ref());
+        link.map_or(self.round_trip, Link::round_trip)
     }
 
     /// Makes the round-trip time of `link` the estimate for all connections that have not measured their own yet.

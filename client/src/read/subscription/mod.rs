@@ -17,10 +17,12 @@
 //! when a node has delivered everything that it knows *and* each room has reached that head, so neither a lagging node
 //! nor a failover makes it end early. Messages that were stored meanwhile may be delivered too.
 //!
-//! `entry.rs` decodes the entries, and `last.rs` starts at each room's last messages.
+//! `entry.rs` decodes the entries, `last.rs` starts at each room's last messages, and `relocation.rs` moves requesters
+//! and repliers to the node of their room.
 
 mod entry;
 mod last;
+mod relocation;
 mod seen;
 mod track;
 
@@ -30,14 +32,14 @@ use std::time::Duration;
 
 use tonic::Streaming;
 use unibus_macros::compiled_once;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{NodeId, RoomId};
 use unibus_proto::limits::DECODE_BYTES_MAX;
 use unibus_proto::position::{DatedHistory, Sequence};
 use unibus_proto::request::Selector;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::message_service_client::MessageServiceClient;
 use unibus_proto::v1::subscribe_response::Item as WireItem;
-use unibus_proto::v1::{SubscribeResponse, start_from};
+use unibus_proto::v1::{SubscribeRequest, SubscribeResponse, start_from};
 use unibus_proto::{progress, v1};
 
 pub(crate) use entry::{delivery_to_item, malformed_error, messages};
@@ -45,8 +47,9 @@ pub(crate) use entry::{delivery_to_item, malformed_error, messages};
 use crate::transport::core::{CallFuture, Core, Rpc};
 use crate::transport::failover::Failover;
 use crate::transport::link::{CallWatchdog, run_until_deadline};
-use crate::transport::nodes::{Node, StreamPermit, Target};
+use crate::transport::nodes::{Node, RequestNode, StreamPermit, Target};
 use crate::{Client, ClientEvent, Error, ErrorCode, Item, Position};
+use relocation::Relocation;
 use track::{ItemQueue, PositionTracker};
 
 /// Number of connections in a row that deliver a gap before the subscription fails. It exceeds the number of nodes (at
@@ -118,6 +121,9 @@ pub struct Subscription {
     end_sequences: BTreeMap<RoomId, u64>,
     queue: ItemQueue,
     connection: Option<Connection>,
+    /// Tells the publisher of a requester or replier which node serves this subscription; `None` for other subscribers.
+    request_node: Option<Arc<RequestNode>>,
+    relocation: Relocation,
     /// True once a subscription with `until_end` has received everything up to its end.
     is_complete: bool,
     /// True once an error has ended the subscription.
@@ -158,12 +164,20 @@ impl Client {
     }
 
     /// Subscribes to a room's new request-reply messages. The node delivers only those meant for the requester or
-    /// replier that `selector` names.
-    pub(crate) async fn subscribe_as(&self, room: &SubjectFilter, selector: Selector) -> Result<Subscription, Error> {
+    /// replier that `selector` names. The subscription moves to the node that it is advised to use, and keeps
+    /// `request_node` up to date.
+    pub(crate) async fn subscribe_as(
+        &self,
+        room: &SubjectFilter,
+        selector: Selector,
+        request_node: Arc<RequestNode>,
+    ) -> Result<Subscription, Error> {
         let options = SubscribeOptions::default();
         let mut track = PositionTracker::new(Start::Latest, &options.resume);
         track.selector = Some(selector);
-        self.open_subscription(room, track, options).await
+        let mut subscription = self.open_subscription(room, track, options).await?;
+        subscription.request_node = Some(request_node);
+        Ok(subscription)
     }
 
     async fn open_subscription(
@@ -184,6 +198,8 @@ impl Client {
             end_sequences,
             queue: ItemQueue::new(),
             connection: None,
+            request_node: None,
+            relocation: Relocation::Idle,
             is_complete: false,
             failed: false,
             failover: Failover::default(),
@@ -281,7 +297,11 @@ impl Subscription {
             let silent_at = watch.silent_at(Duration::ZERO, config.answer_timeout.max(2 * progress::STREAM_INTERVAL));
             if *reports_progress { no_message_at.min(silent_at.max(begun + progress::INTERVAL)) } else { no_message_at }
         };
-        let heard = run_until_deadline(&self.core.platform, ends, stream.message()).await;
+        let heard = tokio::select! {
+            biased;
+            step = self.relocation.next(&self.core.platform) => return self.continue_move(step),
+            heard = run_until_deadline(&self.core.platform, ends, stream.message()) => heard,
+        };
         match heard {
             Some(Ok(Some(response))) => self.handle_response(response),
             Some(Ok(None)) => self.handle_stream_end().await,
@@ -335,6 +355,9 @@ impl Subscription {
         if let Some(opening) = heartbeat.opening {
             self.track.accept_opening(opening)?;
         }
+        if heartbeat.request_node != 0 {
+            self.begin_move(NodeId(heartbeat.request_node));
+        }
         self.track.accept_interruptions(&heartbeat.interrupted_room_ids)
     }
 
@@ -355,7 +378,11 @@ impl Subscription {
             (self.failing_since, self.gaps_in_a_row) = (None, 0);
         }
         if let Some(connection) = &self.connection {
-            self.core.nodes().note_success(&connection.node.address);
+            let mut nodes = self.core.nodes();
+            nodes.note_success(&connection.node.address);
+            if let Some(request_node) = &self.request_node {
+                request_node.set(nodes.id_of(&connection.node.address));
+            }
         }
     }
 
@@ -430,6 +457,9 @@ impl Subscription {
     }
 
     fn handle_node_failure(&mut self, node: &Node, error: Error) {
+        if let Some(request_node) = &self.request_node {
+            request_node.set(None);
+        }
         self.failover.note_node_failed(&self.core, &node.address, &error);
         self.failing_since.get_or_insert_with(|| self.core.platform.now());
         let after = self.failover.pause(&self.core.platform, &error);
@@ -447,7 +477,8 @@ impl Subscription {
             }
             let target = self.options.pin.clone().map_or_else(|| self.core.target(Target::Any), Target::Only);
             let node = self.core.node(&target).await?;
-            match self.open_connection(&node).await {
+            let request = self.track.request(&self.filter, self.options.until_end);
+            match open_connection(&self.core, &node, request).await {
                 Ok(connection) => self.use_connection(connection),
                 Err((generation, error)) => {
                     if self.failover.should_sign_in_again(&self.core, generation, &error).await
@@ -473,33 +504,38 @@ impl Subscription {
         }
     }
 
-    async fn open_connection(&self, node: &Node) -> Result<Connection, (u64, Error)> {
-        let authorization = self.core.authorization(node).await.map_err(|error| (0, error))?;
-        let generation = authorization.generation;
-        let seat = self.core.nodes().reserve_stream(&self.core.platform, node);
-        let watch = seat.link.watch();
-        let rpc = Rpc::new(&watch, authorization);
-        let request = self.track.request(&self.filter, self.options.until_end);
-        let request = rpc.request(request);
-        let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
-        let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });
-        match watch.until_silent(&self.core.platform, self.core.silence_limit(&node.link), opening).await {
-            Some(Ok(answer)) => {
-                let reports_progress = answer.metadata().contains_key(progress::HEADER);
-                let stream = answer.into_inner();
-                Ok(Connection { stream, node: node.clone(), watch, reports_progress, _stream_permit: seat, generation })
-            }
-            Some(Err(status)) => Err((generation, status.into())),
-            None => {
-                self.core.note_silence(&node.address);
-                Err((generation, Error::unreachable(&node.address, &"no answer to the subscription")))
-            }
-        }
-    }
-
     fn use_connection(&mut self, connection: Connection) {
         self.failover.note_node_used(&self.core, &connection.node.address);
+        self.end_move();
         self.track.note_node_change();
         self.connection = Some(connection);
+    }
+}
+
+/// Opens a subscription's stream at a node. An error comes with the number of the sign-in whose token was used.
+async fn open_connection(core: &Core, node: &Node, request: SubscribeRequest) -> Result<Connection, (u64, Error)> {
+    let is_move = request.is_move;
+    let authorization = core.authorization(node).await.map_err(|error| (0, error))?;
+    let generation = authorization.generation;
+    let seat = core.nodes().reserve_stream(&core.platform, node);
+    let watch = seat.link.watch();
+    let rpc = Rpc::new(&watch, authorization);
+    let request = rpc.request(request);
+    let mut client = MessageServiceClient::new(rpc.channel).max_decoding_message_size(DECODE_BYTES_MAX);
+    let opening: CallFuture<_> = Box::pin(async move { client.subscribe(request).await });
+    match watch.until_silent(&core.platform, core.silence_limit(&node.link), opening).await {
+        Some(Ok(answer)) => {
+            let reports_progress = answer.metadata().contains_key(progress::HEADER);
+            let stream = answer.into_inner();
+            Ok(Connection { stream, node: node.clone(), watch, reports_progress, _stream_permit: seat, generation })
+        }
+        Some(Err(status)) => Err((generation, status.into())),
+        None => {
+            // A subscription that only tries to move has a working node, so this is no sign of an outage.
+            if !is_move {
+                core.note_silence(&node.address);
+            }
+            Err((generation, Error::unreachable(&node.address, &"no answer to the subscription")))
+        }
     }
 }

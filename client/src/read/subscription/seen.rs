@@ -20,6 +20,10 @@ pub(super) struct RecentMessages {
     recent: VecDeque<MessageKey>,
     /// Messages that the earlier nodes delivered.
     from_earlier_nodes: BTreeSet<MessageKey>,
+    /// True while two streams may deliver the same messages.
+    is_overlapping: bool,
+    /// Messages of that time that have arrived only once so far.
+    unmatched: BTreeSet<MessageKey>,
 }
 
 impl RecentMessages {
@@ -28,11 +32,32 @@ impl RecentMessages {
         self.from_earlier_nodes = self.recent.iter().copied().collect();
     }
 
-    /// Records a message and returns whether an earlier node has delivered it.
+    /// Records that a second stream is being opened. From now on, each message counts as a duplicate if it arrives
+    /// again, however many lie in between.
+    pub fn begin_overlap(&mut self) {
+        self.note_node_change();
+        self.forget_overlap();
+        self.is_overlapping = true;
+    }
+
+    /// Records that only one stream is left, which may still repeat messages of the other.
+    pub fn end_overlap(&mut self) {
+        self.is_overlapping = false;
+    }
+
+    /// Frees the messages of an overlap whose second stream will deliver nothing.
+    pub fn forget_overlap(&mut self) {
+        self.unmatched.clear();
+    }
+
+    /// Records a message and returns whether another node has delivered it.
     pub fn check_duplicate(&mut self, message: &Received) -> bool {
         let key = (message.room_id, message.producer, message.number, message.time_ms);
-        if self.from_earlier_nodes.contains(&key) {
+        if self.from_earlier_nodes.contains(&key) || self.unmatched.remove(&key) {
             return true;
+        }
+        if self.is_overlapping {
+            self.unmatched.insert(key);
         }
         if self.recent.len() == RECENT_MESSAGES_MAX {
             self.recent.pop_front();
@@ -74,6 +99,18 @@ mod tests {
         assert!(!seen.check_duplicate(&message(2)));
         seen.note_node_change();
         assert!(seen.check_duplicate(&message(2)) && seen.check_duplicate(&message(1)));
+    }
+
+    #[test]
+    fn two_overlapping_streams_deliver_each_message_once_however_far_one_lags() {
+        let mut seen = RecentMessages::default();
+        let count = 3 * RECENT_MESSAGES_MAX as u64;
+        seen.begin_overlap();
+        assert!((0..count).all(|number| !seen.check_duplicate(&message(number))));
+        seen.end_overlap();
+        assert!((0..count).all(|number| seen.check_duplicate(&message(number))));
+        assert!(!seen.check_duplicate(&message(count)));
+        assert!(seen.unmatched.is_empty());
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub(super) struct PositionTracker {
     caught_up: bool,
     /// The publisher of the last message that was taken.
     user: Arc<str>,
-    seen: RecentMessages,
+    pub seen: RecentMessages,
     pub selector: Option<Selector>,
 }
 
