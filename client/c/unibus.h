@@ -59,6 +59,11 @@ void unibus_cancel(uint64_t engine, uint64_t id);
  * `capacity` is the size of the next frame, and nothing was copied. -1 if there is no such engine, or it was stopped. */
 int64_t unibus_poll(uint64_t engine, uint8_t *buffer, size_t capacity, uint32_t wait_ms);
 
+/* Begins the next job or request of the call `id`, which is `work` or `serve`, copies it into `buffer`, and returns its
+ * bytes. Call it when the handler can start at once. 0 if there is none. A number above `capacity` is the size of the
+ * task, which waits for a call with a larger buffer. -1 if there is no such engine. */
+int64_t unibus_take_task(uint64_t engine, uint64_t id, uint8_t *buffer, size_t capacity);
+
 /* A descriptor that is readable while results wait, or -1. Neither read nor close it; unibus_stop closes it. */
 int32_t unibus_wake_fd(uint64_t engine);
 

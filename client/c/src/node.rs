@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use napi::bindgen_prelude::{Buffer, Function};
+use napi::bindgen_prelude::{Buffer, BufferSlice, Function};
 use napi::threadsafe_function::ThreadsafeFunctionCallMode;
 use napi::{Error, Result};
 use napi_derive::napi;
@@ -60,6 +60,13 @@ impl Engine {
             engine.outbox().take(usize::MAX, Duration::ZERO, |frame| frames.extend_from_slice(frame));
         }
         frames.into()
+    }
+
+    /// Begins the next task of the worker or service `id`, copies it into `buffer`, and returns its size in bytes, or 0
+    /// if there is none. A task that is larger than the buffer is kept for the next call.
+    #[napi(catch_unwind)]
+    pub fn take_task(&self, id: i64, mut buffer: BufferSlice<'_>) -> i64 {
+        self.0.as_ref().map_or(0, |engine| engine.take_task(id as u64, &mut buffer) as i64)
     }
 
     /// Ends all calls and connections, and closes the descriptors without waiting for the garbage collector.

@@ -1,13 +1,15 @@
-"""Handlers that outlive their delivery, and the verdicts of handlers."""
+"""The way of jobs to their handlers, handlers that outlive their delivery, and the verdicts of handlers."""
 
 import asyncio
+import contextvars
 import sys
+import threading
 
 import pytest
 from support import ctl, in_loop, wait_until
 
 import unibus
-from unibus._loop import TaskPool
+from unibus._engine import Stream
 from unibus.sync import Room
 
 
@@ -55,27 +57,85 @@ async def test_a_key_waits_for_the_cleanup_of_a_cancelled_handler(
     assert events == [b"+old", b"-old", b"+new", b"-new"]
 
 
-@in_loop
-async def test_a_handler_that_is_cancelled_before_it_begins_frees_its_job(plain: Room, monkeypatch) -> None:
-    plain.publish("job")
-    start = TaskPool.start
-    deliveries = []
+def publish_numbers(room: Room, count: int) -> None:
+    for pending in [room.enqueue(str(number)) for number in range(count)]:
+        pending.result()
 
-    def start_late(pool: TaskPool, task) -> None:
-        start(pool, task)
-        if task.message.deliveries == 1:
-            # The loop stands still beyond the timeout, and then finds the item that abandons the task.
-            wait_until(lambda: not plain.consumer("w").backlog().running)
-            pool.items._connection.engine.dispatch()
+
+def run_worker(api: str, room: Room, handler, **options) -> None:
+    async def main() -> None:
+        async with unibus.connect() as bus:
+            await bus.consumer(room.subject, "w").run(handler, until_empty=True, **options)
+
+    if api == "sync":
+        room.consumer("w").run(handler, until_empty=True, **options)
+    else:
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize("api", ["async", "sync"])
+def test_the_library_wakes_a_worker_once_for_many_quick_jobs(plain: Room, monkeypatch, api: str) -> None:
+    publish_numbers(plain, 2000)
+    receive = Stream.receive
+    frames = []
+    done = []
+    monkeypatch.setattr(Stream, "receive", lambda *frame: (frames.append(frame), receive(*frame)))
+
+    run_worker(api, plain, lambda job: done.append(int(job.body)))
+
+    assert sorted(done) == list(range(2000))
+    assert len(frames) < 200
+
+
+@pytest.mark.parametrize("api", ["async", "sync"])
+def test_the_jobs_behind_a_blocked_handler_go_to_another_worker_and_run_once(plain: Room, api: str) -> None:
+    publish_numbers(plain, 200)
+    done = []
+
+    def record(job: unibus.Job) -> None:
+        done.append((int(job.body), job.deliveries))
+
+    def others_are_done() -> bool:
+        plain.consumer("w").run(record, until_empty=True)
+        return len(done) >= 199
+
+    def handle(job: unibus.Job) -> None:
+        if job.body == b"50":
+            wait_until(others_are_done)
+        record(job)
+
+    run_worker(api, plain, handle)
+
+    assert sorted(done) == [(number, 1) for number in range(200)]
+
+
+def test_quick_jobs_let_the_loop_turn_and_share_no_context(plain: Room) -> None:
+    publish_numbers(plain, 300)
+    last = contextvars.ContextVar("last", default=None)
+    turned = [True]
+    seen = []
 
     async def handle(job: unibus.Job) -> None:
-        deliveries.append(job.deliveries)
+        seen.append((last.get(), turned.pop()))
+        last.set(job.body)
+        asyncio.get_running_loop().call_soon(turned.append, True)
 
-    monkeypatch.setattr(TaskPool, "start", start_late)
-    async with unibus.connect() as bus:
-        await bus.consumer(plain.subject, "w", retry=2).run(handle, timeout=3, until_empty=True)
+    run_worker("async", plain, handle)
 
-    assert deliveries == [2]
+    assert seen == [(None, True)] * 300
+
+
+@pytest.mark.parametrize("api", ["async", "sync"])
+def test_large_and_small_jobs_share_a_few_threads(plain: Room, api: str) -> None:
+    bodies = [bytes([number]) * (100_000 if number % 3 else 1) for number in range(30)]
+    for body in bodies:
+        plain.publish(body)
+    done = []
+
+    run_worker(api, plain, lambda job: done.append((job.body, threading.current_thread())), parallel=3)
+
+    assert sorted(body for body, _ in done) == bodies
+    assert len({thread for _, thread in done}) <= 3
 
 
 @in_loop

@@ -13,6 +13,7 @@ export interface NativeEngine {
   submit(id: number, json: string, body?: Uint8Array): void;
   cancel(id: number): void;
   poll(): Buffer;
+  takeTask(id: number, buffer: Buffer): number;
   stop(): void;
 }
 

@@ -1,5 +1,5 @@
 import { checkSignal } from "./arguments.js";
-import type { Engine, Receiver } from "./engine.js";
+import type { Engine, Receiver, TakenTask } from "./engine.js";
 import { cancelled, closed, type Happened } from "./errors.js";
 import { watch } from "./signals.js";
 import type { Carrier } from "./tracing.js";
@@ -89,6 +89,11 @@ export class Call<T> implements Receiver {
   /** Gives input to the call. */
   send(input: object, body?: Uint8Array): void {
     this.#engine.send(this.#id, JSON.stringify(input), body);
+  }
+
+  /** Begins the next task of a worker or service, if there is one. */
+  takeTask(): TakenTask | undefined {
+    return this.#engine.takeTask(this.#id);
   }
 
   item(value: unknown, body: Buffer, size: number): void {

@@ -82,7 +82,7 @@ interface DescribedDeadJob extends Loading {
 }
 
 export interface RunOptions extends HandlerOptions, ContentOptions {
-  /** Number of jobs that the worker takes ahead of its handlers. */
+  /** Maximum number of jobs that the worker fetches ahead while they are quick. By default, it chooses the number. */
   prefetch?: number | undefined;
   /** Handles the jobs of a room one at a time, in order. Later jobs wait for one that is retried. */
   inOrder?: boolean | undefined;
@@ -150,7 +150,6 @@ export class Consumer {
       prefetch: prefetch === undefined ? prefetch : integer("prefetch", prefetch, 0),
       in_order: inOrder,
       content_max: contentMax(options),
-      settles_abandoned: true,
     } as const;
     const handle = (job: Job): Promise<undefined> => {
       const operation = { name: "process", subject: job.subject, consumer: this.#id.consumer, message: job } as const;

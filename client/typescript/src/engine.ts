@@ -17,6 +17,9 @@ export const TIMER_MAX_MS = 2 ** 31 - 1;
 /** The pause between two looks at the results while the program exits, when the library cannot wake it. */
 const EXIT_POLL_MS = 1;
 
+/** The size of the buffer into which tasks are taken. A larger task gets one of its own. */
+const TASK_BUFFER_BYTES = 64 * 1024;
+
 const EMPTY = Buffer.alloc(0);
 
 /** The recipient of a call's results. Its methods must not throw. */
@@ -28,6 +31,14 @@ export interface Receiver {
   fail(error: unknown): void;
   /** Ends the call because the engine has stopped. */
   stopped(): void;
+}
+
+/** A job or request that has begun. */
+export interface TakenTask {
+  value: unknown;
+  body: Buffer;
+  /** True if it is worth asking for another task. */
+  hasMore: boolean;
 }
 
 /** The destination of a bus's log. `console` and the loggers of pino and winston have these methods. */
@@ -47,6 +58,11 @@ export interface Worker {
   abandon(): void;
 }
 
+/** Copies a body, so that a message which the program keeps does not keep the other frames. */
+function copy(frames: Buffer, start: number, end: number): Buffer {
+  return start === end ? EMPTY : Buffer.from(frames.subarray(start, end));
+}
+
 /** One connection of the library. */
 export class Engine {
   readonly workers = new Set<Worker>();
@@ -61,6 +77,7 @@ export class Engine {
   /** The library's wake-up does not keep the event loop running, so this timer does while calls are awaited. */
   readonly #keepAlive: NodeJS.Timeout;
   #holds = 0;
+  #taskBuffer: Buffer | undefined;
 
   constructor(tracing = NO_TRACING, logger?: Logger) {
     this.tracing = tracing;
@@ -102,6 +119,22 @@ export class Engine {
   /** Gives input to a call. After the call's end, the library takes only the `settle` of a handler that has run on. */
   send(id: number, json: string, body?: Uint8Array): void {
     this.#native?.submit(id, json, body);
+  }
+
+  /** Begins the next task of a worker or service, if there is one. */
+  takeTask(id: number): TakenTask | undefined {
+    let frame = (this.#taskBuffer ??= Buffer.allocUnsafeSlow(TASK_BUFFER_BYTES));
+    let end = this.#native?.takeTask(id, frame) ?? 0;
+    while (end > frame.length) {
+      frame = Buffer.allocUnsafeSlow(end);
+      end = this.#native?.takeTask(id, frame) ?? 0;
+    }
+    if (end === 0) {
+      return undefined;
+    }
+    const bodyStart = HEAD_BYTES + frame.readUInt32LE(12);
+    const value: unknown = JSON.parse(frame.toString("utf8", HEAD_BYTES, bodyStart));
+    return { value, body: copy(frame, bodyStart, end), hasMore: frame.readUInt32LE(8) > 0 };
   }
 
   /** Ends a call, unless it has ended. Its receiver gets no further result. */
@@ -183,8 +216,7 @@ export class Engine {
         continue;
       }
       const value: unknown = JSON.parse(frames.toString("utf8", jsonStart, bodyStart));
-      // The body is copied so that a message which the program keeps does not keep its whole batch.
-      const body = bodyStart === end ? EMPTY : Buffer.from(frames.subarray(bodyStart, end));
+      const body = copy(frames, bodyStart, end);
       if (kind === ITEM) {
         receiver.item(value, body, end - jsonStart);
         continue;

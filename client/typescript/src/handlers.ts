@@ -1,6 +1,8 @@
 // Runs the handlers of a worker or service, and reports their results to the library.
 
 import { AsyncResource } from "node:async_hooks";
+import { performance } from "node:perf_hooks";
+import { setImmediate } from "node:timers";
 import { format } from "node:util";
 import { isGeneratorObject } from "node:util/types";
 
@@ -17,6 +19,8 @@ const TIMEOUT_MS = 3_600_000;
 const DELAY_MS_MAX = 604_800_000;
 /** The nodes keep only the beginning of a reason, and refuse a call that is too large. */
 const REASON_LENGTH_MAX = 1000;
+/** Handlers that never wait follow each other for this many milliseconds, and then the event loop gets a turn. */
+const TIME_SLICE_MS = 2;
 
 /** A handler throws this to choose the delay of its job's retry. The delivery counts, and nodes can read the reason. */
 export class RetryIn extends Error {
@@ -79,7 +83,7 @@ interface Task extends Delivery {
 }
 
 /** @internal */
-export type Notice = Task | { ready: true } | { abandoned: number } | { warning: Warning };
+export type Notice = Task | { tasks: true } | { ready: true } | { abandoned: number } | { warning: Warning };
 
 interface Verdict {
   outcome: "dead" | "failed";
@@ -132,13 +136,18 @@ export async function runHandlers(engine: Engine, duty: Duty, options: HandlerOp
   }
 }
 
+/** Takes a task only when its handler can begin at once. Until then, the library may give it back to the cluster. */
 class Pool implements Worker {
   readonly call: Call<undefined>;
   readonly #duty: Duty;
   readonly #onReady: () => void;
   readonly #onError: (error: unknown, job?: Job) => void;
   readonly #running = new Map<number, { job: Job; controller: AbortController }>();
+  /** Calls `#takeTasks` with the caller's AsyncLocalStorage, whatever the last handler has done to its own. */
+  readonly #resume = AsyncResource.bind(this.#takeTasks.bind(this));
   #isReady = false;
+  #sliceEnd = 0;
+  #isPaused = false;
 
   constructor(engine: Engine, duty: Duty, options: HandlerOptions) {
     const log = (error: unknown, job?: Job): void => {
@@ -157,7 +166,7 @@ class Pool implements Worker {
       parallel: integer("parallel", parallel, 1),
       timeout_ms: milliseconds("timeout", timeout) ?? TIMEOUT_MS,
     };
-    // Handlers see the caller's AsyncLocalStorage. The library's wake-up has that of `connect`.
+    // Callbacks see the caller's AsyncLocalStorage. The library's wake-up has that of `connect`.
     const item = AsyncResource.bind(this.#take.bind(this));
     this.call = new Call(engine, { step: duty.step, request, happened: "unknown", item, result: nothing });
   }
@@ -188,11 +197,9 @@ class Pool implements Worker {
     this.#running.clear();
   }
 
-  #take(notice: Notice, body: Buffer): void {
-    if ("task" in notice) {
-      this.#run(notice, body).catch((error: unknown) => {
-        this.call.fail(error);
-      });
+  #take(notice: Notice): void {
+    if ("tasks" in notice) {
+      this.#beginSlice();
     } else if ("abandoned" in notice) {
       this.#abortHandler(notice.abandoned);
     } else if ("warning" in notice) {
@@ -200,6 +207,34 @@ class Pool implements Worker {
     } else {
       this.#isReady = true;
       this.#onReady();
+    }
+  }
+
+  #beginSlice(): void {
+    this.#sliceEnd = performance.now() + TIME_SLICE_MS;
+    this.#resume();
+  }
+
+  #takeTasks(): void {
+    while (!this.#isPaused) {
+      if (performance.now() > this.#sliceEnd) {
+        this.#isPaused = true;
+        setImmediate(() => {
+          this.#isPaused = false;
+          this.#beginSlice();
+        });
+        return;
+      }
+      const taken = this.call.takeTask();
+      if (taken === undefined) {
+        return;
+      }
+      this.#run(taken.value as Task, taken.body).catch((error: unknown) => {
+        this.call.fail(error);
+      });
+      if (!taken.hasMore) {
+        return;
+      }
     }
   }
 
@@ -221,6 +256,9 @@ class Pool implements Worker {
       }
     } finally {
       this.#running.delete(task);
+    }
+    if (this.#duty.request.op === "work") {
+      this.#resume();
     }
   }
 

@@ -105,7 +105,7 @@ export class Publisher {
     const { id, keepFirst, headers, ttl, delay, at } = options;
     const isTimed = ttl !== undefined || delay !== undefined || at !== undefined;
     let request: string | object = this.#plain;
-    if (id !== undefined || keepFirst || headers !== undefined || isTimed || replyTo !== undefined) {
+    if (keepFirst || headers !== undefined || isTimed || replyTo !== undefined) {
       request = {
         op: "publish",
         to: this.#to,
@@ -117,6 +117,8 @@ export class Publisher {
         at_ms: epochMs("at", at),
         reply_to: replyTo,
       };
+    } else if (id !== undefined) {
+      request = `${this.#plain.slice(0, -1)},"id":${JSON.stringify(text("id", id))}}`;
     }
     const plan: Plan<Ack> = {
       step: this.step,

@@ -1,10 +1,12 @@
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { once } from "node:events";
+import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
 
 import { DeadLetter, type Job, RetryIn, type Room } from "unibus";
 
-import { check, ctl, failure, latch, newRoom, TIMEOUT_MS } from "./cluster.js";
+import { bin, check, ctl, failure, latch, newRoom, TIMEOUT_MS } from "./cluster.js";
 
 /** Returns the jobs that the consumer `w` still has. */
 async function leftJobs(room: Room): Promise<string[]> {
@@ -33,6 +35,65 @@ check("handlers run in parallel up to the limit, and their jobs are acknowledged
 
   assert.deepEqual(counts, { running: 0, most: 3, done: 9 });
   assert.deepEqual(await leftJobs(room), []);
+});
+
+/** Publishes the numbers below `count`, and returns their texts. */
+async function publishNumbers(room: Room, count: number): Promise<string[]> {
+  const texts = Array.from({ length: count }, (_, number) => String(number));
+  await Promise.all(texts.map((text) => room.publish(text)));
+  return texts;
+}
+
+check("quick jobs follow each other within a turn of the event loop, but do not stop it", async () => {
+  const room = await newRoom({ encrypted: false });
+  const texts = await publishNumbers(room, 2000);
+  const done: string[] = [];
+  const turns: number[] = [];
+  let inThisTurn = 0;
+  const handle = (job: Job): void => {
+    done.push(job.text);
+    if (inThisTurn++ === 0) {
+      setImmediate(() => {
+        turns.push(inThisTurn);
+        inThisTurn = 0;
+      });
+    }
+    // A turn of 2 ms has time for 20 such jobs.
+    for (const end = performance.now() + 0.1; performance.now() < end; );
+  };
+
+  await room.consumer("w").run(handle, { untilEmpty: true });
+
+  assert.deepEqual(done, texts);
+  assert.ok(turns.length < 1000 && Math.max(...turns) < 100, turns.join());
+});
+
+check("the jobs behind a handler that blocks the event loop go to another worker, and run once", async () => {
+  const room = await newRoom({ encrypted: false });
+  const texts = await publishNumbers(room, 60);
+  const done: string[] = [];
+  const other = ["consume", room.subject, "w", "--until-empty", "--", "sh", "-c", 'echo "job $(cat)"'];
+  const handle = (job: Job): void => {
+    const deadline = performance.now() + TIMEOUT_MS / 2;
+    while (job.text === "40" && done.length < 59 && performance.now() < deadline) {
+      const output = execFileSync(join(bin, "unibusctl"), other, { encoding: "utf8", stdio: "pipe" });
+      done.push(...(output.match(/(?<=^job )\d+$/gm) ?? []));
+    }
+    done.push(job.text);
+  };
+
+  await room.consumer("w").run(handle, { untilEmpty: true });
+
+  assert.equal(done.at(-1), "40");
+  assert.deepEqual(done.sort(), texts.sort());
+});
+
+check("a job that exceeds the buffer for tasks arrives whole", async () => {
+  const room = await newRoom();
+  const texts = ["a", "b".repeat(200_000), "c"];
+  await Promise.all(texts.map((text) => room.publish(text)));
+
+  assert.deepEqual(await leftJobs(room), texts);
 });
 
 check("a handler that throws is retried, and the nodes learn only the error's type", async () => {

@@ -17,11 +17,12 @@ use unibus_client::proto::warning::WarningCode;
 use unibus_client::{Error, Job, JobOutcome, Jobs, LeasedJob};
 
 use super::consumers::ConsumerSpec;
-use super::handlers::{TaskSender, describe_notice, loading_files, queue_notice_warning, queue_warning};
-use super::reply::Frame;
+use super::reply::{Frame, Replies};
 use super::request::{Input, Outcome};
+use super::tasks::{build_job_frame, loading_files};
 use super::wait::{self, Wait};
-use super::{Context, catch_panic, closed_error, invalid_error, locked};
+use super::warnings::{describe_notice, queue_notice_warning, queue_warning};
+use super::{Context, Shared, catch_panic, closed_error, invalid_error, locked};
 
 /// Maximum number of consumers whose handles are cached between `fetch` calls. An evicted consumer is looked up again
 /// when needed.
@@ -135,26 +136,26 @@ async fn hold_job_batch(
 ) -> Result<Frame, Error> {
     let closing = shared.close_signal.subscribe();
     let mut end = Box::pin(wait_for_end(inputs, closing.clone()));
-    let host = TaskSender { shared: shared.clone(), replies };
     let (source, jobs) = tokio::select! {
         biased;
-        fetched = Box::pin(fetch_from_consumer(&host, &fetch, pinned)) => fetched?,
+        fetched = Box::pin(fetch_from_consumer(&shared, &replies, &fetch, pinned)) => fetched?,
         _ = &mut end => return Err(closed_error()),
     };
 
     let (running, mut settled) = mpsc::channel(1);
     let batch = OwningFetch { source: source.clone(), _running: running };
     let copies: Vec<Job> = jobs.iter().map(|job| Job::clone(job)).collect();
-    let tasks: Vec<u64> = jobs.iter().map(|_| shared.open_tasks.next_task_number()).collect();
+    let tasks: Vec<u64> = jobs.iter().map(|_| shared.task_sources.next_task_number()).collect();
     locked(&shared.batches.unsettled_jobs)
         .extend(tasks.iter().copied().zip(jobs.into_iter().map(move |job| (job, batch.clone()))));
 
     let mut is_handed_over = false;
     let hand_over = async {
         for (task, job) in tasks.iter().zip(copies) {
-            host.replies.push_item(host.build_job_frame(*task, &job).await);
+            let encrypted = shared.is_encrypted(job.message.room_id).await;
+            replies.push_item(build_job_frame(*task, &job, encrypted));
         }
-        host.replies.push_ready();
+        replies.push_ready();
         is_handed_over = true;
         let timeout = Duration::from_millis(fetch.setup.timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS));
         tokio::time::timeout(timeout, settled.recv()).await.ok();
@@ -207,13 +208,14 @@ async fn wait_for_end(
 
 /// Fetches jobs from the consumer. Unreadable messages and the worker's notices go to the host as warnings.
 async fn fetch_from_consumer(
-    host: &TaskSender,
+    shared: &Shared,
+    replies: &Replies,
     fetch: &Fetch,
     pinned: Option<RoomId>,
 ) -> Result<(Jobs, Vec<LeasedJob>), Error> {
-    let prepared_consumers = &host.shared.batches.prepared_consumers;
+    let prepared_consumers = &shared.batches.prepared_consumers;
     let key = (fetch.setup.clone(), pinned, fetch.content_max);
-    let bus = host.shared.bus()?;
+    let bus = shared.bus()?;
     let known = locked(prepared_consumers).get(&key).cloned();
     let source = match known {
         Some(source) => source,
@@ -226,10 +228,10 @@ async fn fetch_from_consumer(
 
     let fetched = source.fetch(fetch.count, fetch.wait.remaining()).await;
     for (message, refusal) in source.take_deferred() {
-        queue_warning(&host.replies, WarningCode::MessageUnreadable, &Error::unreadable(&message, refusal));
+        queue_warning(replies, WarningCode::MessageUnreadable, &Error::unreadable(&message, refusal));
     }
     for notice in source.take_notices() {
-        queue_notice_warning(&host.replies, notice);
+        queue_notice_warning(replies, notice);
     }
 
     // After an error, the next fetch creates the consumer again if it is gone.

@@ -1,24 +1,23 @@
-//! Dispatches the host's calls. The short calls on rooms, members and requests are implemented here.
+//! Dispatches the host's calls. The short calls on rooms and members are implemented here.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::FutureExt;
 use serde_json::{Value, json};
 use unibus_client::proto::subject::SubjectFilter;
 use unibus_client::proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_client::testing::Sandbox;
-use unibus_client::{Error, RequestOptions, RoomSettings, Unibus, internal};
+use unibus_client::{Error, RoomSettings, Unibus, internal};
 
 use super::consumers::{DeadLetterListing, DeadLetterSelection};
 use super::destination::room_id_text;
-use super::reply::{Frame, MessageInfo};
-use super::request::{Call, CallEnvelope, Trace, build_message};
-use super::{Context, batches, connection, files, handlers, invalid_error, subscribing, wait};
+use super::reply::Frame;
+use super::request::{Call, CallEnvelope, Trace};
+use super::{Context, batches, connection, draining, files, invalid_error, service, subscribing, wait, worker};
 
 /// Runs a call to its end, and returns its final result.
-pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Result<Frame, Error> {
+pub async fn run_call(call: CallEnvelope, context: Context) -> Result<Frame, Error> {
     let CallEnvelope { call, pinned, traceparent, tracestate } = call;
     let trace = Trace { traceparent, tracestate };
     let shared = context.shared.clone();
@@ -47,7 +46,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
             let timeout = Duration::from_millis(timeout_ms);
             let begun = Instant::now();
             // Running handlers may still make calls.
-            let finished = handlers::finish_tasks(&shared, timeout).await;
+            let finished = draining::finish_tasks(&shared, timeout).await;
             shared.is_closed.store(true, Ordering::Relaxed);
 
             let timeout = internal::time_after_handlers(timeout, begun.elapsed());
@@ -106,25 +105,6 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
         Call::AddMember { room, user, role } => add_member(bus?, &room, &user, role.into()).await?,
         Call::RemoveMember { room, user } => bus?.remove_member(&room, &user).await.map(|_| json!({}))?,
 
-        Call::Request { to, headers, timeout_ms, fail_fast, in_parts } => {
-            let is_encrypted = AtomicBool::new(true);
-            let check = |room: &Room| {
-                is_encrypted.store(room.policy.is_some_and(|policy| policy.encrypt), Ordering::Relaxed);
-                to.check(room)
-            };
-            let question = trace.attach(build_message(headers, body));
-            let options =
-                RequestOptions::from(timeout_ms.map(Duration::from_millis)).fail_fast(fail_fast == Some(true));
-            let show = |part: &[u8]| {
-                if in_parts == Some(true) && !part.is_empty() {
-                    context.replies.push_item(Frame::of(&json!({ "part": true })).with_body(part.to_vec().into()));
-                }
-            };
-            let reply = internal::request_if(bus?, &to.room, &check, question, options, show).await?;
-            let encrypted = is_encrypted.into_inner();
-            let value = json!({ "message": MessageInfo::of(&reply.message, encrypted, None), "failed": reply.failed });
-            return Ok(Frame::of(&value).with_body(reply.message.body));
-        }
         Call::Subscribe { filter, start, after, until_end } => {
             let mut subscribe = bus?.subscribe(&filter).start(start.into());
             if let Some(position) = after {
@@ -134,7 +114,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
             return subscribing::run_subscription(if until_end { subscribe.until_end() } else { subscribe }, context)
                 .await;
         }
-        Call::Work(work) => return handlers::run_worker(bus?, work, pinned, context).await,
+        Call::Work(work) => return worker::run_worker(bus?, work, pinned, context).await,
         Call::Fetch(fetch) => return batches::run_fetch(fetch, pinned, context).await,
         Call::SettleJobs(jobs) => {
             bus?;
@@ -156,7 +136,7 @@ pub async fn run_call(call: CallEnvelope, body: Bytes, context: Context) -> Resu
 
         Call::Serve { to, parallel, direct, timeout_ms } => {
             let timeout = timeout_ms.map(Duration::from_millis);
-            return handlers::run_service(bus?, &to, parallel, direct.unwrap_or(true), timeout, context).await;
+            return service::run_service(bus?, &to, parallel, direct.unwrap_or(true), timeout, context).await;
         }
         Call::PutFile(file) => return Box::pin(files::run_put_file(bus?, file, &trace, context)).await,
         Call::GetFile { room, sequence } => return files::run_get_file(bus?, &room, sequence, context).await,

@@ -9,10 +9,10 @@ use unibus_client::proto::input;
 use unibus_client::proto::v1::ConsumerSettings;
 use unibus_client::{ConsumerSetup, DeadLetter, Error, ErrorCode, Unibus, Worker};
 
-use super::handlers::{build_frame_with_content, content_limit};
 use super::reply::{Frame, MessageInfo};
 use super::request::Position;
 use super::subscribing::FlowControl;
+use super::tasks::{build_frame_with_content, content_limit};
 use super::{Context, invalid_error};
 
 /// Identifies a consumer in a call: the filter of its rooms, its name and optionally its owner.

@@ -8,16 +8,21 @@ mod calls;
 mod connection;
 mod consumers;
 mod destination;
+mod draining;
 mod files;
-mod handlers;
 mod locks;
 mod outbox;
 mod publishing;
 mod reply;
 mod request;
+mod requesting;
+mod service;
 mod state;
 mod subscribing;
+mod tasks;
 mod wait;
+mod warnings;
+mod worker;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,12 +41,12 @@ use unibus_client::state::StateError;
 use unibus_client::{Error, ErrorCode, Unibus, in_trace};
 
 use batches::FetchState;
-use handlers::OpenTasks;
 use locks::CloseSignal;
 pub use outbox::{Outbox, TakeResult};
 use reply::{Frame, Replies};
 use request::{Call, Input, Request};
 use state::RoomStateCache;
+use tasks::TaskSources;
 
 /// Version of the library's interface: its functions, calls and results. A host program refuses a library with another
 /// version. Each release raises it, because an older library would ignore newer fields without an error.
@@ -71,7 +76,9 @@ struct Shared {
     /// The shared future that waits for pending publishes when the engine closes. The first `close` call creates it,
     /// and later ones get the same result.
     publish_flush: OnceLock<future::Shared<BoxFuture<'static, Result<(), Error>>>>,
-    open_tasks: OpenTasks,
+    task_sources: TaskSources,
+    /// Each running service holds a receiver, so that `close` can wait for them all.
+    running_services: watch::Sender<()>,
     batches: FetchState,
     room_states: RoomStateCache,
     close_signal: CloseSignal,
@@ -125,7 +132,8 @@ impl Engine {
             is_draining: watch::Sender::new(false),
             running_calls: Mutex::default(),
             publish_flush: OnceLock::new(),
-            open_tasks: OpenTasks::default(),
+            task_sources: TaskSources::default(),
+            running_services: watch::Sender::new(()),
             batches: FetchState::default(),
             room_states: RoomStateCache::default(),
             close_signal: CloseSignal::default(),
@@ -148,10 +156,15 @@ impl Engine {
                 Ok(bus) => publishing::publish(bus, publish, body, replies),
                 Err(error) => replies.push_final_result(Err(error)),
             },
+            Ok(Request::Question(question)) => {
+                let traceparent = question.traceparent.clone();
+                let call = |context| requesting::run_request(*question, body, context);
+                self.spawn_call(id, replies, None, traceparent, call);
+            }
             Ok(Request::Call(call)) => {
                 let closing = matches!(call.call, Call::Fetch(_)).then(|| self.shared.close_signal.subscribe());
                 let traceparent = call.traceparent.clone();
-                self.spawn_call(id, replies, closing, traceparent, |context| calls::run_call(*call, body, context));
+                self.spawn_call(id, replies, closing, traceparent, |context| calls::run_call(*call, context));
             }
             Ok(Request::State(call)) => {
                 let closing = call.is_lock().then(|| self.shared.close_signal.subscribe());
@@ -160,9 +173,23 @@ impl Engine {
                     state::run_state_call(*call, body, context)
                 });
             }
-            Ok(Request::Settle(settle)) => self.shared.open_tasks.settle(settle, body),
-            Ok(Request::Part(part)) => self.shared.open_tasks.add_part(part.task, body),
+            Ok(Request::Settle(settle)) => {
+                if let Some(source) = self.shared.task_sources.get(id) {
+                    source.settle(settle, body);
+                }
+            }
+            Ok(Request::Part(part)) => {
+                if let Some(source) = self.shared.task_sources.get(id) {
+                    source.add_part(part.task, body);
+                }
+            }
             Ok(Request::Input(input)) => {
+                // The host may ask for the next job before the call has read this input.
+                if let Input::Drain = input
+                    && let Some(source) = self.shared.task_sources.get(id)
+                {
+                    source.drain();
+                }
                 // The call may have ended just now, and its host learns that from the queue.
                 if let Some(running) = locked(&self.shared.running_calls).get(&id) {
                     drop(running.inputs.send((input, body)));
@@ -174,6 +201,13 @@ impl Engine {
                 replies.push_final_result(Err(error));
             }
         }
+    }
+
+    /// Begins the next task of the worker or service `id`, and writes its frame to `buffer`. Returns the frame's size
+    /// in bytes, or 0 if there is no task. A frame that is larger than the buffer is kept for the next call. Never blocks.
+    pub fn take_task(&self, id: u64, buffer: &mut [u8]) -> usize {
+        let _in_runtime = self.spawner.enter();
+        self.shared.task_sources.get(id).map_or(0, |source| source.take(buffer))
     }
 
     /// Runs a call in its own task. If `closing` is given, the engine's `close` waits until this call's final result is
@@ -208,6 +242,8 @@ impl Engine {
         if let Some(running) = locked(&self.shared.running_calls).remove(&id) {
             running.task.abort();
         }
+        let _in_runtime = self.spawner.enter();
+        self.shared.task_sources.close(id);
     }
 
     /// Ends all calls and connections, without waiting for the threads.
@@ -231,11 +267,16 @@ impl Shared {
         bus.ok_or_else(closed_error)
     }
 
+    /// Returns whether a room is encrypted, or `None` if it has not been looked up.
+    fn is_known_encrypted(&self, room: RoomId) -> Option<bool> {
+        locked(&self.is_encrypted_by_room).get(&room).copied()
+    }
+
     /// Returns whether a room is encrypted. If the lookup fails, the room counts as encrypted, so that no reply to its
     /// messages is sent in plaintext.
     async fn is_encrypted(&self, room: RoomId) -> bool {
-        if let Some(known) = locked(&self.is_encrypted_by_room).get(&room) {
-            return *known;
+        if let Some(known) = self.is_known_encrypted(room) {
+            return known;
         }
         let Some(bus) = self.bus.get() else { return true };
         let is_encrypted = match bus.room_by_id(room).await {

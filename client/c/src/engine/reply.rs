@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use serde::Serialize;
 use serde_json::{Value, json};
 use unibus_client::e2e::{Outlook, Refusal};
@@ -14,6 +14,8 @@ use super::{Outbox, closed_error};
 
 /// Size of a frame's header, which holds the call's id, the frame's kind, and the lengths of the JSON and of the body.
 const HEADER_BYTES: usize = 20;
+/// The JSON of an ordinary message fits into this many bytes, so its buffer need not grow.
+const JSON_BYTES: usize = 384;
 /// The advice in the error message for a call that is made after `close`. It is defined here because only this library
 /// refuses such calls, not the Rust SDK.
 const CLOSED_CONNECTION_REMEDY: &str = "connect again, or close the bus only after its last call";
@@ -34,7 +36,9 @@ pub struct Frame {
 impl Frame {
     /// Creates a frame with `value` as its JSON, and no body.
     pub fn of(value: &impl Serialize) -> Self {
-        Self { json: serde_json::to_vec(value).expect("results have text keys only"), body: Bytes::new() }
+        let mut json = Vec::with_capacity(JSON_BYTES);
+        serde_json::to_writer(&mut json, value).expect("results have text keys only");
+        Self { json, body: Bytes::new() }
     }
 
     /// Creates a frame with an empty JSON object, and no body.
@@ -57,6 +61,21 @@ impl Frame {
     pub fn size(&self) -> usize {
         self.json.len() + self.body.len()
     }
+
+    /// Returns the size in bytes of the frame with its header.
+    pub fn encoded_size(&self) -> usize {
+        HEADER_BYTES + self.size()
+    }
+
+    /// Writes the frame to `target`, which must have space for it. `id` and `kind` are the first fields of its header.
+    pub fn encode(&self, id: u64, kind: usize, mut target: impl BufMut) {
+        target.put_u64_le(id);
+        for number in [kind, self.json.len(), self.body.len()] {
+            target.put_u32_le(number as u32);
+        }
+        target.put_slice(&self.json);
+        target.put_slice(&self.body);
+    }
 }
 
 /// A handle that queues the results of one call for the host program.
@@ -70,6 +89,11 @@ impl Replies {
     /// Creates the handle that queues the results of the call `id` in `outbox`.
     pub fn new(outbox: Arc<Outbox>, id: u64) -> Self {
         Self { outbox, id }
+    }
+
+    /// Returns the id of the call.
+    pub fn id(&self) -> u64 {
+        self.id
     }
 
     /// Queues an intermediate result; the call keeps running.
@@ -91,13 +115,8 @@ impl Replies {
     }
 
     fn push(&self, kind: FrameKind, frame: &Frame) {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + frame.size());
-        bytes.extend(self.id.to_le_bytes());
-        for number in [kind as usize, frame.json.len(), frame.body.len()] {
-            bytes.extend((number as u32).to_le_bytes());
-        }
-        bytes.extend_from_slice(&frame.json);
-        bytes.extend_from_slice(&frame.body);
+        let mut bytes = Vec::with_capacity(frame.encoded_size());
+        frame.encode(self.id, kind as usize, &mut bytes);
         self.outbox.push(bytes);
     }
 }

@@ -13,6 +13,7 @@ use super::consumers::{Consumer, ConsumerSpec, DeadLetterListing, DeadLetterSele
 use super::destination::Destination;
 use super::files::PutFile;
 use super::invalid_error;
+use super::requesting::Question;
 use super::state::StateCall;
 
 /// Names and values of headers, in their order.
@@ -22,6 +23,8 @@ pub type Headers = Vec<(String, String)>;
 pub enum Request {
     /// A publish, which keeps its order among the publishes to the same room.
     Publish(Publish),
+    /// A request to a service.
+    Question(Box<Question>),
     /// A call that runs in its own task, independently of other calls.
     Call(Box<CallEnvelope>),
     /// A call on keys, locks or schedules.
@@ -45,6 +48,7 @@ impl Request {
         let op = serde_json::from_slice::<RequestKindField>(json).map_or("call", |named| named.op);
         let parsed = match op {
             "publish" => serde_json::from_slice(json).map(Self::Publish),
+            "request" => serde_json::from_slice(json).map(Self::Question),
             "settle" => serde_json::from_slice(json).map(Self::Settle),
             "part" => serde_json::from_slice(json).map(Self::Part),
             "credit" | "drain" | "write" | "finish" | "release" => serde_json::from_slice(json).map(Self::Input),
@@ -99,7 +103,7 @@ impl Trace {
     }
 }
 
-/// The calls of the host program, except `publish` and those on keys, locks and schedules.
+/// The calls of the host program, except `publish`, `request` and those on keys, locks and schedules.
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Call {
@@ -169,14 +173,6 @@ pub enum Call {
         direct: Option<bool>,
         timeout_ms: Option<u64>,
     },
-    Request {
-        to: Destination,
-        headers: Headers,
-        timeout_ms: Option<u64>,
-        fail_fast: Option<bool>,
-        /// True if the host gets each part of the answer as an item.
-        in_parts: Option<bool>,
-    },
     PutFile(PutFile),
     GetFile {
         room: String,
@@ -208,8 +204,6 @@ pub struct Work {
     pub in_order: Option<bool>,
     pub content_max: Option<u64>,
     pub until_empty: bool,
-    /// True if the host also sends `settle` for an abandoned task, once its handler has really ended.
-    pub settles_abandoned: Option<bool>,
 }
 
 /// A message from the host program to a call that is already running.

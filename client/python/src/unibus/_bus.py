@@ -214,6 +214,8 @@ class Room:
         self._to = {"room": self.subject, "room_id": fields["room_id"], "encrypted": self.encrypted}
         # Most publishes have no options, and share this request.
         self._plain_publish = encode("publish", to=self._to)
+        # Most callers pass the same options each time, so the last request without headers is kept with them.
+        self._last_request: tuple[object, bytes] = (None, b"")
 
     @property
     def subject(self) -> str:
@@ -305,8 +307,8 @@ class Room:
         reply_to: Message | None,
     ) -> bytes:
         is_untimed = ttl is None and delay is None and at is None
-        if id is None and headers is None and is_untimed and reply_to is None and not keep_first:
-            return self._plain_publish
+        if headers is None and is_untimed and reply_to is None and not keep_first:
+            return self._plain_publish if id is None else _requests.with_id(self._plain_publish, id)
         listed = pairs(headers)
         question = None
         if reply_to is not None:
@@ -379,8 +381,14 @@ class Room:
             return Parts(self._connection, self._connection.traced(request), to_bytes(body), self.subject)
 
     def _request(self, headers: Headers | None, timeout: float, fail_fast: bool, in_parts: bool) -> bytes:
-        fields = {"headers": pairs(headers), "timeout_ms": milliseconds("timeout", timeout)}
-        return encode("request", to=self._to, fail_fast=fail_fast, in_parts=in_parts, **fields)
+        options = {"timeout_ms": milliseconds("timeout", timeout), "fail_fast": fail_fast, "in_parts": in_parts}
+        if headers is not None:
+            return encode("request", to=self._to, headers=pairs(headers), **options)
+        last_options, request = self._last_request
+        if options != last_options:
+            request = encode("request", to=self._to, **options)
+            self._last_request = (options, request)
+        return request
 
     async def serve(
         self,

@@ -6,15 +6,20 @@ All logic of the package is written once, as coroutines that await only the abst
 
 from __future__ import annotations
 
+import contextvars
+import json
+import math
 import threading
+import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from . import _exit
-from ._engine import CLEANUP_TIMEOUT, Engine, Frame, Item, Stream, fields_of
+from ._engine import CLEANUP_TIMEOUT, Buffer, Engine, Frame, Item, Stream, fields_of
 from ._errors import Error, Unseen, log, still_closing
 from ._requests import encode, extend, milliseconds_or_zero
 from ._values import Ack, Message
@@ -89,6 +94,7 @@ class Task(Protocol):
 
     id: int
     message: Message
+    is_job: bool
     is_cancelled: bool
 
     async def run(self, call_handler: Callable[[Task], Awaitable[object]]) -> None: ...
@@ -103,17 +109,56 @@ class Task(Protocol):
         """Reports that a cancelled handler has ended, so that its job or key may run again in this worker."""
 
 
-class Pool(ABC):
-    """Runs the handlers of one worker or service side by side, and drains its call once `stop` is set."""
+@dataclass(frozen=True, slots=True)
+class Duty:
+    """The arguments of a worker or service."""
 
-    items: Items
+    request: bytes
+    handler: Handler
+    stop: Event | None
+    ready: Event | None
+    task_of: Callable[[Stream, Item], Task]
+
+
+class Pool(ABC):
+    """Runs the handlers of one worker or service side by side, and drains its call once `stop` is set.
+
+    A task is taken only when its handler can begin at once. Until then, the library may give it back to the cluster.
+    """
+
+    def __init__(self, items: Items, duty: Duty) -> None:
+        self.items = items
+        self.last_task_at = -math.inf
+        """The time of the monotonic clock at which the last job or request was taken."""
+        self._handler = duty.handler
+        self._stop = duty.stop
+        self._task_of = duty.task_of
+        self._parallel: int = json.loads(duty.request)["parallel"]
+        # Handlers start each other, and must not inherit each other's context variables.
+        self._context = contextvars.copy_context()
+        self._is_closed = False
+
+    def _drain_if_stopped(self) -> None:
+        if (stop := self._stop) is not None and stop.is_set():
+            self.items.stream.drain()
+            self._stop = None
+
+    def _take(self, buffer: Buffer) -> tuple[Task, int] | None:
+        """Begins the next task. Returns it, and the number of further ones to ask for."""
+        self._drain_if_stopped()
+        stream = self.items.stream
+        if (taken := stream.take_task(buffer)) is None:
+            return None
+        self.last_task_at = time.monotonic()
+        return self._task_of(stream, taken[0]), taken[1]
 
     @abstractmethod
     async def next(self) -> Item | None:
         """Returns the next item of the call."""
 
     @abstractmethod
-    def start(self, task: Task) -> None: ...
+    def wake(self) -> None:
+        """Has a free handler ask for a task."""
 
     @abstractmethod
     def running(self) -> list[Message]:
@@ -149,7 +194,7 @@ class Connection(ABC):
     def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> Items: ...
 
     @abstractmethod
-    def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool: ...
+    def pool(self, duty: Duty) -> Pool: ...
 
     @abstractmethod
     def spawn(self, work: Work) -> None:

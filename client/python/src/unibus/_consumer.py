@@ -80,8 +80,10 @@ class Consumer:
         second cancellation or Ctrl-C ends that wait.
 
         `until_empty` waits for retries and for the consumer's limits. It raises if a job is left that waits for its
-        key, or whose consumer is paused. `prefetch` is the number of jobs to fetch ahead. `in_order` takes the jobs of
-        a room one at a time, in order, so later jobs wait for one that is retried.
+        key, or whose consumer is paused. `in_order` takes the jobs of a room one at a time, in order, so later jobs
+        wait for one that is retried.
+
+        The worker fetches ahead while its jobs are quick. `prefetch` limits the number of such jobs, and may be 0.
 
         A job that is a file of at most `content_max` bytes, by default 25 MiB, has the content as its body. Reading the
         body raises if the file is larger or its download has failed. With 0, no file is loaded.
@@ -99,7 +101,6 @@ class Consumer:
             prefetch=_requests.count("prefetch", prefetch, 0),
             in_order=in_order,
             content_max=_requests.count("content_max", content_max, 0),
-            settles_abandoned=True,
         )
         await run_handlers(self._connection, request, handler, stop, ready, self._names["consumer"])
 

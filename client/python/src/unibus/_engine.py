@@ -37,11 +37,17 @@ HEAD = struct.Struct("<QIII")
 BUFFER_BYTES = 256 << 10
 # A quarter of the library's window, so that a stream does not pause while the program keeps up.
 CREDIT_BYTES = 256 << 10
+# Each thread of a handler has a buffer of this size, which holds an ordinary job. A larger job gets one of its own.
+TASK_BUFFER_BYTES = 16 << 10
+# The item with which a worker or service says that a task can be taken.
+TASKS_ITEM = b'{"tasks":true}'
 
 Fields = dict[str, Any]
 Frame = tuple[int, bytes, bytes]
 """The kind, the JSON and the body of a result."""
 Item = tuple[Fields, bytes]
+Buffer = Any
+"""An array of `c_char`. Its slices are `bytes`, which the type stubs of ctypes do not say."""
 
 _decode = json.JSONDecoder().raw_decode
 # The receivers of an engine's calls keep their connection alive, and this set keeps the engine alive.
@@ -56,6 +62,11 @@ def fields_of(kind: int, text: bytes) -> Fields:
     if kind == FAILED:
         raise Error(**fields)
     return fields
+
+
+def task_buffer() -> Buffer:
+    """Returns a buffer for `take_task`, which only one thread may use."""
+    return ctypes.create_string_buffer(TASK_BUFFER_BYTES)
 
 
 class Receiver(Protocol):
@@ -118,6 +129,16 @@ class Engine:
     def send(self, call: int, request: bytes, body: bytes = b"") -> None:
         """Gives input to a call. It is ignored if the call has ended."""
         self._library.submit(self._handle, call, request, len(request), body, len(body))
+
+    def take_task(self, call: int, buffer: Buffer) -> tuple[Item, int] | None:
+        """Begins the next task of a worker or service. Returns it, and the number of further ones to ask for."""
+        while (size := self._library.take_task(self._handle, call, buffer, len(buffer))) > len(buffer):
+            buffer = ctypes.create_string_buffer(size)
+        if size <= 0:
+            return None
+        _, further, text_bytes, _ = HEAD.unpack_from(buffer)
+        middle = HEAD.size + text_bytes
+        return (_decode(buffer[HEAD.size : middle].decode())[0], buffer[middle:size]), further
 
     def cancel(self, call: int) -> None:
         """Ends a call, and drops its further results."""
@@ -201,10 +222,18 @@ class Stream:
         self._is_cancelled = False
         self.may_have_effect = False
         """True if closing the bus leaves the outcome of the call unknown."""
+        self.on_tasks: Callable[[], None] | None = None
+        """If set, it is called in place of `put` for the item that announces tasks."""
         self._call = engine.begin(self, request, body)
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
-        self._put((kind, text, body))
+        if self.on_tasks is not None and text == TASKS_ITEM:
+            self.on_tasks()
+        else:
+            self._put((kind, text, body))
+
+    def take_task(self, buffer: Buffer) -> tuple[Item, int] | None:
+        return self._engine.take_task(self._call, buffer)
 
     def take(self, frame: Frame) -> Item | None:
         """Returns the item of a frame or None at the end, or raises the call's error."""

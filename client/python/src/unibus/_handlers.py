@@ -1,6 +1,7 @@
 """Passes jobs and requests to their handler, and reports to the library how the handler has ended."""
 
 import asyncio
+import functools
 import inspect
 import math
 import sys
@@ -10,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing, suppress
 from typing import Any
 
-from ._connection import Connection, Event, Handler, Pool, Task
+from ._connection import Connection, Duty, Event, Handler, Pool, Task
 from ._engine import CLEANUP_TIMEOUT, CLOSE_TIMEOUT, DONE, Fields, Item, Stream
 from ._errors import DeadLetter, Error, RetryIn, closed, log, warn
 from ._requests import encode, pairs, to_bytes
@@ -54,15 +55,15 @@ def outcome_of(error: BaseException, is_job: bool = True) -> Fields:
 class Delivery:
     """A job or a request whose handler has not ended."""
 
-    def __init__(self, connection: Connection, stream: Stream, item: Item, consumer: str | None) -> None:
+    def __init__(self, connection: Connection, consumer: str | None, stream: Stream, item: Item) -> None:
         fields, body = item
-        self._is_job = consumer is not None
+        self.is_job = consumer is not None
         self.id: int = fields["task"]
-        self.message = job_of(item) if self._is_job else Message(fields["message"], body)
+        self.message = job_of(item) if self.is_job else Message(fields["message"], body)
         self.is_cancelled = False
         self._stream = stream
         self._reply_headers: list[tuple[str, str]] = []
-        operation = "process" if self._is_job else "serve"
+        operation = "process" if self.is_job else "serve"
         self._span = connection.span(operation, self.message.subject, self.message, consumer)
 
     async def run(self, call_handler: Callable[[Task], Awaitable[object]]) -> None:
@@ -78,7 +79,7 @@ class Delivery:
                 raise
 
     def send_parts(self, returned: Any) -> object:
-        if self._is_job or not inspect.isgenerator(returned):
+        if self.is_job or not inspect.isgenerator(returned):
             return returned
         with closing(returned):
             while not self.is_cancelled:
@@ -90,7 +91,7 @@ class Delivery:
         raise asyncio.CancelledError
 
     async def send_async_parts(self, returned: Any) -> object:
-        if self._is_job or not inspect.isasyncgen(returned):
+        if self.is_job or not inspect.isasyncgen(returned):
             return returned
         async with aclosing(returned):
             async for part in returned:
@@ -115,16 +116,19 @@ class Delivery:
 
     def _success(self, returned: Any) -> tuple[bytes, bytes]:
         """Returns the input that acknowledges the job or answers the request. Raises if `returned` is unusable."""
-        if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
-            kind = type(returned).__name__
-            raise TypeError(f"the handler returned a {kind} instead of doing its work; await or exhaust it there")
-        body = b"" if self._is_job or returned is None else self._body_of(returned)
+        body = b""
+        if returned is not None:
+            if inspect.isawaitable(returned) or inspect.isgenerator(returned) or inspect.isasyncgen(returned):
+                kind = type(returned).__name__
+                raise TypeError(f"the handler returned a {kind} instead of doing its work; await or exhaust it there")
+            if not self.is_job:
+                body = self._body_of(returned)
         if self._reply_headers:
             return encode("settle", task=self.id, outcome="done", headers=self._reply_headers), body
         return b'{"op":"settle","task":%d,"outcome":"done"}' % self.id, body
 
     def _fail(self, error: BaseException) -> None:
-        outcome = outcome_of(error, self._is_job)
+        outcome = outcome_of(error, self.is_job)
         reason = outcome["reason"]
         if outcome["outcome"] == "dead":
             warn("HANDLER_FAILED", "%r is given up as a dead letter: %s", self.message, reason)
@@ -153,17 +157,14 @@ class Worker:
     or interrupting that caller loses no job, and its signal handler may close the bus.
     """
 
-    def __init__(self, connection: Connection, pool: Pool, ready: Event | None, consumer: str | None) -> None:
+    def __init__(self, connection: Connection, pool: Pool, ready: Event | None) -> None:
         self.items = pool.items
         self.ended = connection.answer()
         self.error: BaseException | None = None
         """The reason why the call has failed, once it has ended."""
-        self.last_task_at = -math.inf
-        """The time of the monotonic clock at which the last job or request came."""
         self._connection = connection
         self._pool = pool
         self._ready = ready
-        self._consumer = consumer
         self._is_ready = False
 
     async def dispatch(self) -> None:
@@ -181,9 +182,8 @@ class Worker:
 
     def _take(self, item: Item) -> None:
         fields = item[0]
-        if "task" in fields:
-            self.last_task_at = time.monotonic()
-            self._pool.start(Delivery(self._connection, self.items.stream, item, self._consumer))
+        if "tasks" in fields:
+            self._pool.wake()
         elif "abandoned" in fields:
             self._pool.abandon(fields["abandoned"])
         elif "warning" in fields:
@@ -227,7 +227,8 @@ async def run_handlers(
     if connection.is_closing:
         raise closed()
 
-    worker = Worker(connection, connection.pool(request, handler, stop, ready), ready, consumer)
+    pool = connection.pool(Duty(request, handler, stop, ready, functools.partial(Delivery, connection, consumer)))
+    worker = Worker(connection, pool, ready)
     try:
         connection.workers.add(worker.items)
         connection.spawn(worker.dispatch())
@@ -242,6 +243,6 @@ async def run_handlers(
         connection.workers.discard(worker.items)
         worker.items.stream.forget()
         if is_direct and not worker.items.stream.has_succeeded:
-            keep_alive(connection, worker.last_task_at + DIRECT_WINDOW)
+            keep_alive(connection, pool.last_task_at + DIRECT_WINDOW)
     if worker.error is not None:
         raise worker.error

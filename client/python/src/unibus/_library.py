@@ -31,6 +31,8 @@ class Library:
         # thread for each message would cost more than the call.
         submit = ctypes.PYFUNCTYPE(c_int32, c_uint64, c_uint64, c_char_p, c_size_t, c_char_p, c_size_t)
         self.submit = submit(("unibus_submit", library))
+        take_task = ctypes.PYFUNCTYPE(c_int64, c_uint64, c_uint64, c_void_p, c_size_t)
+        self.take_task = take_task(("unibus_take_task", library))
         self.cancel = ctypes.PYFUNCTYPE(None, c_uint64, c_uint64)(("unibus_cancel", library))
         self.wake_fd = ctypes.PYFUNCTYPE(c_int32, c_uint64)(("unibus_wake_fd", library))
         self.start = ctypes.CFUNCTYPE(c_uint64)(("unibus_start", library))

@@ -2,18 +2,19 @@
 
 import asyncio
 import contextvars
+import functools
 import inspect
-import json
+import queue
 import threading
 import time
 import types
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, TypeAlias
 
-from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work, close_request
-from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item, Receiver, fields_of
+from ._connection import Answer, Connection, Duty, Handler, Items, Pool, T, Task, Work, close_request
+from ._engine import CLEANUP_TIMEOUT, MESSAGE_WEIGHT, WINDOW, Frame, Item, Receiver, fields_of, task_buffer
 from ._errors import Error, Unseen, log, warn
 from ._values import Ack, Message, ack_of
 
@@ -23,6 +24,8 @@ INTERRUPT_INTERVAL_MS = 100
 BLOCKING_MIN = 0.1
 # A busy host or a collection of garbage can stall one handler, so only this many in a row are reported.
 BLOCKING_HANDLERS_MIN = 3
+
+Inbox: TypeAlias = "queue.SimpleQueue[tuple[Callable[[], object], Future[object]] | None]"
 
 
 class Background:
@@ -44,7 +47,7 @@ class LoopConnection(Connection):
         self.loop = asyncio.get_running_loop()
         super().__init__(Background().start)
         # Both are by subject, and have no empty entries.
-        self._weights: Counter[str] = Counter()
+        self._weights: dict[str, int] = {}
         self._waiting: dict[str, deque[tuple[asyncio.Future[asyncio.Future[Ack]], bytes, bytes]]] = {}
         self._descriptor = self.engine.descriptor()
         # The loop refers to this object until it is closed, so the descriptor outlives its registration.
@@ -53,7 +56,7 @@ class LoopConnection(Connection):
     def _read(self) -> None:
         self.engine.dispatch()
         for room in list(self._waiting):
-            while room in self._waiting and self._weights[room] < WINDOW:
+            while room in self._waiting and self._weights.get(room, 0) < WINDOW:
                 self._admit(room)
 
     def check_caller(self) -> None:
@@ -67,10 +70,10 @@ class LoopConnection(Connection):
     def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> Items:
         return LoopItems(self, request, body, has_credit)
 
-    def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool:
-        if not (isinstance(stop, asyncio.Event | None) and isinstance(ready, asyncio.Event | None)):
+    def pool(self, duty: Duty) -> Pool:
+        if not (isinstance(duty.stop, asyncio.Event | None) and isinstance(duty.ready, asyncio.Event | None)):
             raise TypeError("expected `stop` and `ready` to be of type asyncio.Event")
-        return TaskPool(self.items(request), handler, stop, json.loads(request)["parallel"])
+        return TaskPool(self.items(duty.request), duty)
 
     def spawn(self, work: Work) -> None:
         self.in_background(work)
@@ -79,13 +82,20 @@ class LoopConnection(Connection):
         return await asyncio.to_thread(function)
 
     async def publish(self, room: str, request: bytes, body: bytes) -> Ack:
-        return await (await self.enqueue(room, request, body))
+        if not self._has_space(room):
+            return await (await self.enqueue(room, request, body))
+        self.check()
+        # The caller gets any failure, so a plain future will do, which asyncio awaits without running Python code.
+        return await self._publish(room, request, body, self.loop.create_future())
+
+    def _has_space(self, room: str) -> bool:
+        return self._weights.get(room, 0) < WINDOW and room not in self._waiting
 
     async def enqueue(self, room: str, request: bytes, body: bytes) -> asyncio.Future[Ack]:
         """Begins a publish behind all earlier ones of its room, as soon as the room's window has space."""
         self.check()
-        if self._weights[room] < WINDOW and room not in self._waiting:
-            return self._publish(room, request, body)
+        if self._has_space(room):
+            return self._publish(room, request, body, AckFuture(self))
         admitted: asyncio.Future[asyncio.Future[Ack]] = self.loop.create_future()
         self._waiting.setdefault(room, deque()).append((admitted, request, body))
         return await admitted
@@ -95,13 +105,13 @@ class LoopConnection(Connection):
         if not self._waiting[room]:
             del self._waiting[room]
         if not admitted.cancelled():
-            admitted.set_result(self._publish(room, request, body))
+            admitted.set_result(self._publish(room, request, body, AckFuture(self)))
 
-    def _publish(self, room: str, request: bytes, body: bytes) -> asyncio.Future[Ack]:
-        publish = Publish(self, room, len(body) + MESSAGE_WEIGHT)
+    def _publish(self, room: str, request: bytes, body: bytes, future: asyncio.Future[Ack]) -> asyncio.Future[Ack]:
+        publish = Publish(self, room, len(body) + MESSAGE_WEIGHT, future)
         self.engine.begin(publish, request, body)
-        self._weights[room] += publish.weight
-        return publish.future
+        self._weights[room] = self._weights.get(room, 0) + publish.weight
+        return future
 
     def release(self, room: str, weight: int) -> None:
         self._weights[room] -= weight
@@ -186,9 +196,9 @@ class AckFuture(asyncio.Future[Ack]):
         self._is_seen = False
         self._is_counted = False
 
-    def fail(self, error: Error) -> None:
-        self.set_exception(error)
-        if not self._is_seen:
+    def set_exception(self, error: type | BaseException, /) -> None:
+        super().set_exception(error)
+        if not self._is_seen and isinstance(error, Error):
             self._is_counted = True
             self._unseen.add(error)
 
@@ -216,10 +226,10 @@ class Publish:
 
     __slots__ = ("_connection", "_room", "future", "weight")
 
-    def __init__(self, connection: LoopConnection, room: str, weight: int) -> None:
+    def __init__(self, connection: LoopConnection, room: str, weight: int, future: asyncio.Future[Ack]) -> None:
         self._room = room
         self._connection = connection
-        self.future = AckFuture(connection)
+        self.future = future
         self.weight = weight
 
     def receive(self, kind: int, text: bytes, body: bytes) -> None:
@@ -229,7 +239,7 @@ class Publish:
         try:
             self.future.set_result(ack_of(kind, text))
         except Error as error:
-            self.future.fail(error.with_traceback(None))
+            self.future.set_exception(error.with_traceback(None))
 
 
 class OrphanedPublish:
@@ -264,22 +274,52 @@ def is_async(handler: Handler) -> bool:
     return any(inspect.iscoroutinefunction(it) or inspect.isasyncgenfunction(it) for it in functions)
 
 
-def start_in_thread(function: Callable[[], T]) -> Future[T]:
-    """Calls a function in a new thread. An executor would limit `parallel`, and a hung call would block the exit."""
-    result: Future[T] = Future()
-    result.set_running_or_notify_cancel()
+class HandlerThreads:
+    """Calls functions in as many threads as it takes. An executor would let a hung call block the program's exit."""
 
-    def run() -> None:
+    def __init__(self) -> None:
+        self._inboxes: list[Inbox] = []
+        self._idle: deque[Inbox] = deque()
+
+    def call(self, function: Callable[[], object]) -> Future[object]:
+        """Calls a function with a copy of the caller's context variables."""
+        if not self._idle:
+            inbox: Inbox = queue.SimpleQueue()
+            threading.Thread(target=self._work, args=[inbox], name="unibus-handler", daemon=True).start()
+            self._inboxes.append(inbox)
+            self._idle.append(inbox)
+        result: Future[object] = Future()
+        result.set_running_or_notify_cancel()
+        self._idle.pop().put((functools.partial(contextvars.copy_context().run, function), result))
+        return result
+
+    def _work(self, inbox: Inbox) -> None:
+        while self._call_next(inbox):
+            pass
+
+    def _call_next(self, inbox: Inbox) -> bool:
+        if (call := inbox.get()) is None:
+            return False
+        function, result = call
         try:
-            result.set_result(function())
+            try:
+                returned = function()
+            finally:
+                # The next job may come as soon as the result is known, and is to find this thread.
+                self._idle.append(inbox)
         except StopIteration as error:
             # A future of asyncio refuses this type.
             result.set_exception(RuntimeError(f"the handler raised {error!r}"))
         except BaseException as error:  # noqa: BLE001
             result.set_exception(error)
+        else:
+            result.set_result(returned)
+        return True
 
-    threading.Thread(target=contextvars.copy_context().run, args=[run], name="unibus-handler", daemon=True).start()
-    return result
+    def close(self) -> None:
+        """Ends each thread once its function has returned."""
+        for inbox in self._inboxes:
+            inbox.put(None)
 
 
 @types.coroutine
@@ -306,16 +346,21 @@ def timed(work: Awaitable[T], on_step: Callable[[float], None]) -> Generator[Any
 class TaskPool(Pool):
     """Runs each handler in an asyncio task. A plain function that must run beside others gets a thread too."""
 
-    def __init__(self, items: Items, handler: Handler, stop: asyncio.Event | None, parallel: int) -> None:
-        self.items = items
-        self._handler = handler
-        self._parallel = parallel
-        self._needs_threads = parallel > 1 and not is_async(handler)
+    def __init__(self, items: Items, duty: Duty) -> None:
+        super().__init__(items, duty)
+        self._loop = asyncio.get_running_loop()
+        self._buffer = task_buffer()
+        self._needs_threads = self._parallel > 1 and not is_async(duty.handler)
+        self._handler_threads = HandlerThreads()
         self._threads: dict[int, Future[object]] = {}
-        self._watches_blocking = parallel > 1
+        self._watches_blocking = self._parallel > 1
         self._blocking_in_a_row = 0
+        self._starting: set[asyncio.Task[None]] = set()
+        """The asyncio tasks that will ask for a job or request in their first step."""
         self._running: dict[int, tuple[Task, asyncio.Task[None]]] = {}
-        self._draining = None if stop is None else asyncio.create_task(self._drain(stop))
+        self._draining = asyncio.create_task(self._drain(duty.stop)) if isinstance(duty.stop, asyncio.Event) else None
+        # The way through the queue of items would take one more turn of the loop.
+        items.stream.on_tasks = self.wake
 
     async def _drain(self, stop: asyncio.Event) -> None:
         await stop.wait()
@@ -324,11 +369,29 @@ class TaskPool(Pool):
     async def next(self) -> Item | None:
         return await self.items.next()
 
-    def start(self, task: Task) -> None:
-        running = asyncio.create_task(task.run(self._call_handler), name=repr(task.message))
-        # A loop with eager tasks may have run the handler already.
-        if not running.done():
-            self._running[task.id] = (task, running)
+    def wake(self) -> None:
+        if not self._is_closed:
+            self._starting.add(self._context.copy().run(self._loop.create_task, self._run_next()))
+
+    async def _run_next(self) -> None:
+        running: Any = asyncio.current_task()
+        if running not in self._starting:
+            # The loop starts tasks eagerly, and a chain of them would never let it turn.
+            await asyncio.sleep(0)
+        self._starting.remove(running)
+        if (taken := self._take(self._buffer)) is None:
+            return
+
+        task, further = taken
+        self._running[task.id] = (task, running)
+        running.set_name(repr(task.message))
+        for _ in range(further - len(self._starting)):
+            self.wake()
+        try:
+            await task.run(self._call_handler)
+        finally:
+            if task.is_job and self._loop.is_running():
+                self.wake()
 
     async def _call_handler(self, task: Task) -> object:
         try:
@@ -339,13 +402,16 @@ class TaskPool(Pool):
 
     async def _call(self, task: Task) -> object:
         if self._needs_threads:
-            thread = self._threads[task.id] = start_in_thread(lambda: task.send_parts(self._handler(task.message)))
+            thread = self._handler_threads.call(lambda: task.send_parts(self._handler(task.message)))
+            self._threads[task.id] = thread
             returned = await asyncio.wrap_future(thread)
             del self._threads[task.id]
         else:
             returned = self._handler(task.message)
-        if inspect.isawaitable(returned):
+        if returned is not None and inspect.isawaitable(returned):
             returned = await returned
+        if returned is None or isinstance(returned, bytes):
+            return returned
         return await task.send_async_parts(task.send_parts(returned))
 
     async def _call_watched(self, task: Task) -> object:
@@ -378,14 +444,15 @@ class TaskPool(Pool):
     def _cancel(self, id: int) -> asyncio.Task[None]:
         task, running = self._running.pop(id)
         task.is_cancelled = True
-        # A coroutine that is cancelled before its first step runs none of its code, and so cannot report its own end.
         # A thread cannot be cancelled, and keeps its job until it returns.
         (self._threads.get(id) or running).add_done_callback(lambda _: task.settle_cancelled())
         running.cancel()
         return running
 
     async def close(self) -> None:
-        left = [self._cancel(task) for task in list(self._running)]
+        self._is_closed = True
+        self._handler_threads.close()
+        left = [*self._starting, *(self._cancel(task) for task in list(self._running))]
         if self._draining is not None:
             self._draining.cancel()
             left.append(self._draining)

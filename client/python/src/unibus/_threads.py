@@ -8,12 +8,13 @@ import contextvars
 import inspect
 import queue
 import threading
+import time
 import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from ._connection import Answer, Connection, Event, Handler, Items, Pool, T, Task, Work
-from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Engine, Frame, Item, fields_of
+from ._connection import Answer, Connection, Duty, Items, Pool, T, Task, Work
+from ._engine import DONE, MESSAGE_WEIGHT, WINDOW, Buffer, Engine, Frame, Item, fields_of, task_buffer
 from ._errors import Error, log, warn
 from ._values import Ack, Message, ack_of
 
@@ -21,6 +22,8 @@ from ._values import Ack, Message, ack_of
 POLL_MS = 60_000
 # A thread cannot wait for a queue and an event together, so a worker looks at `stop` after this many seconds.
 STOP_INTERVAL = 0.1
+# A thread that finds one job after another pauses after this many seconds, in case it is a greenlet.
+TIME_SLICE = 0.01
 
 
 def complete(awaitable: Awaitable[T]) -> T:
@@ -115,8 +118,8 @@ class ThreadConnection(Connection):
     def items(self, request: bytes, has_credit: bool = False, body: bytes = b"") -> "ThreadItems":
         return ThreadItems(self, request, body, has_credit)
 
-    def pool(self, request: bytes, handler: Handler, stop: Event | None, ready: Event | None) -> Pool:
-        return ThreadPool(self.items(request), handler, stop)
+    def pool(self, duty: Duty) -> Pool:
+        return ThreadPool(self.items(duty.request), duty)
 
     def spawn(self, work: Work) -> None:
         _start_thread("unibus-worker", work)
@@ -250,35 +253,60 @@ class ThreadPool(Pool):
 
     items: ThreadItems
 
-    def __init__(self, items: ThreadItems, handler: Handler, stop: Event | None) -> None:
-        self.items = items
-        self._handler = handler
-        self._stop = stop
+    def __init__(self, items: ThreadItems, duty: Duty) -> None:
+        super().__init__(items, duty)
+        # A task enters `_running` under this lock, so a thread counts as free only if it will ask for another one.
+        self._lock = threading.Lock()
         self._running: dict[int, Task] = {}
-        self._tasks: queue.SimpleQueue[Task | None] = queue.SimpleQueue()
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._threads = 0
 
     async def next(self) -> Item | None:
         while self._stop is not None:
-            if self._stop.is_set():
-                self.items.stream.drain()
-                self._stop = None
+            self._drain_if_stopped()
             with suppress(queue.Empty):
                 return await self.items.next(STOP_INTERVAL)
         return await self.items.next()
 
-    def start(self, task: Task) -> None:
-        self._running[task.id] = task
-        if len(self._running) > self._threads:
-            _start_thread("unibus-handler", self._work())
+    def wake(self) -> None:
+        with self._lock:
+            self._wake()
+
+    def _wake(self) -> None:
+        running = self._running
+        if self._threads > len(running):
+            # One thread is enough, because it wakes the next one if tasks are left.
+            if self._wakeups.empty():
+                self._wakeups.put(None)
+        elif sum(not task.is_cancelled for task in running.copy().values()) < self._parallel:
+            self._context.copy().run(_start_thread, "unibus-handler", self._work())
             self._threads += 1
-        self._tasks.put(task)
 
     async def _work(self) -> None:
-        while task := self._tasks.get():
-            # The task has reported any exception, and not even `SystemExit` may end a thread that the pool counts on.
-            with suppress(BaseException):
-                await task.run(self._call_handler)
+        buffer = task_buffer()
+        while not self._is_closed:
+            pause_at = time.monotonic() + TIME_SLICE
+            while await self._run_next(buffer):
+                if time.monotonic() >= pause_at:
+                    time.sleep(0)  # noqa: ASYNC251
+                    pause_at = time.monotonic() + TIME_SLICE
+            self._wakeups.get()
+
+    async def _run_next(self, buffer: Buffer) -> bool:
+        """Runs the handler of the next task, and returns false if there is none."""
+        with self._lock:
+            if self._is_closed or (taken := self._take(buffer)) is None:
+                return False
+            task, further = taken
+            self._running[task.id] = task
+            if further:
+                # If the process is out of threads, the pool goes on with those that it has.
+                with suppress(RuntimeError):
+                    self._wake()
+        # The task has reported any exception, and not even `SystemExit` may end a thread that the pool counts on.
+        with suppress(BaseException):
+            await task.run(self._call_handler)
+        return True
 
     async def _call_handler(self, task: Task) -> object:
         try:
@@ -291,13 +319,18 @@ class ThreadPool(Pool):
         return [task.message for task in self._running.copy().values()]
 
     def abandon(self, task: int) -> None:
-        if late := self._running.get(task):
+        with self._lock:
+            if (late := self._running.get(task)) is None:
+                return
             late.is_cancelled = True
-            text = "the handler of %r has exceeded its timeout or lost its job, and its result will be ignored"
-            warn("HANDLER_FAILED", text, late.message)
+            self._wake()
+        text = "the handler of %r has exceeded its timeout or lost its job, and its result will be ignored"
+        warn("HANDLER_FAILED", text, late.message)
 
     async def close(self) -> None:
-        for task in self._running.copy().values():
-            task.is_cancelled = True
-        for _ in range(self._threads):
-            self._tasks.put(None)
+        with self._lock:
+            self._is_closed = True
+            for task in self._running.copy().values():
+                task.is_cancelled = True
+            for _ in range(self._threads):
+                self._wakeups.put(None)
