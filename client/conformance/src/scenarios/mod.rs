@@ -89,6 +89,7 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
     scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
     scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),
+    scenario!("fetch-ahead", Quick, each workers::fetch_ahead, "Jobs that were fetched ahead do not wait for a slow one"),
     scenario!("stopped-worker", Quick, each workers::stopped_worker, "A graceful stop finishes the running jobs"),
     scenario!("closed-worker", Quick, each workers::closed_worker, "Closing a bus finishes the running jobs"),
     scenario!("in-order", Quick, each workers::in_order, "No job overtakes one that waits for its retry"),

@@ -89,6 +89,27 @@ pub async fn slow_job(sdk: &Sdk<'_>) -> Checked {
     same("further deliveries", ending.items("job").len(), 0)
 }
 
+pub async fn fetch_ahead(sdk: &Sdk<'_>) -> Checked {
+    let first = sdk.connect(sdk.service).await?;
+    let second = sdk.connect(sdk.service).await?;
+    let room = sdk.room(&first, Kind::Encrypted, &[]).await?;
+    first.call(ops::publish_many(&room, "early", 40)).await?;
+    first.publish(&room, "hang").await?;
+    first.call(ops::publish_many(&room, "late", 40)).await?;
+
+    // The ack wait never runs out, so the second worker gets only the jobs that the first has left or given back.
+    let work = with(ops::work(&room, 1), json!({ "ack_wait_ms": NEVER_MS }));
+    let mut hanging = first.begin(work.clone());
+    let early = hanging.items("job", 41).await?;
+    same("the last job of the first worker", text(&early[40]), "hang")?;
+
+    let late = second.begin(work).items("job", 40).await?;
+    same("the jobs of the second worker", sorted(texts(&late)), sorted(numbered("late", 40)))?;
+    require(late.iter().all(|job| job["deliveries"] == 1), format!("waiting used up a delivery: {}", json!(late)))?;
+    hanging.stays_silent(Duration::from_millis(100)).await?;
+    first.kill().await
+}
+
 pub async fn stopped_worker(sdk: &Sdk<'_>) -> Checked {
     let driver = sdk.connect(sdk.service).await?;
     let room = sdk.room(&driver, Kind::Encrypted, &[]).await?;
