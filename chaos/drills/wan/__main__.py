@@ -16,11 +16,12 @@ from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster import NODE_PAIRS, NODES, USERS, Cluster, Failed
+sys.path.append(str(Path(__file__).resolve().parents[2] / "lib"))
 from nats import beside_nats
 from network import Link, Network, Unavailable
 from parts import MESSAGE_PARTS, Figure, Settings
 from state import STATE_PARTS
+from wan_cluster import NODE_PAIRS, NODES, USERS, Cluster, Failed
 
 PARTS = MESSAGE_PARTS | STATE_PARTS | {"nats": beside_nats}
 CELLS = ",".join(f"{trips}:{loss}" for trips in ["20", "80", "100", "200", "300", "20/200/200"] for loss in [0, 1])

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from cluster import NODES, Cluster, Failed, Room, wait_for
 from network import Pair
+from wan_cluster import NODES, Cluster, Failed, Room, wait_for
 
 # Long enough for an election and for many requests on the longest link.
 FAULT_SECONDS = 5

@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from cluster import USERS, Cluster, Failed, Program, Room, wait_for
 from faults import Faults
 from parts import Figure
+from wan_cluster import USERS, Cluster, Failed, Program, Room, wait_for
 
 INCREMENTS_EACH = 2
 # Each fifth locker runs under `unibusctl lock`, and the others use the Go SDK.

@@ -5,8 +5,8 @@ import statistics
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from cluster import NODES, Cluster, Failed
 from parts import Figure, Settings
+from wan_cluster import NODES, Cluster, Failed
 
 CLIENT_PORT = 4222
 ROUTE_PORT = 6222

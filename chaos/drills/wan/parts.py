@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from cluster import NODE_PAIRS, NODES, PEER_PORT, Cluster, Failed, Room, wait_for
 from network import Link, tcp_bytes
+from wan_cluster import NODE_PAIRS, NODES, PEER_PORT, Cluster, Failed, Room, wait_for
 
 MONTH_SECONDS = 30 * 86_400
 # Share of TCP's throughput that a file and a catch-up must reach.

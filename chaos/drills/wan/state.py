@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from cluster import USERS, Cluster, Failed, Program, Room, wait_for
 from faults import Faults
 from lockers import Lockers, events_of
 from parts import Figure, Settings
+from wan_cluster import USERS, Cluster, Failed, Program, Room, wait_for
 
 LOCKERS = 50
 
