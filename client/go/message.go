@@ -171,6 +171,7 @@ func (b *Bus) receive(
 	m.User = cmp.Or(opened.Sender, m.User)
 	m.body = opened.Body
 	m.unreadable = opened.Unreadable
+	m.Headers = slices.Grow(m.Headers, len(opened.Headers))
 	for _, header := range opened.Headers {
 		m.Headers = append(m.Headers, Header{header.Name, header.Value})
 	}

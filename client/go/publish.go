@@ -175,7 +175,7 @@ func (r *Room) Enqueue(ctx context.Context, body []byte, options ...PublishOptio
 	return pending, nil
 }
 
-// send publishes a step of a request or the message of a file, whose span belongs to the caller.
+// send publishes the message of a file, whose span belongs to the caller.
 func (r *Room) send(ctx context.Context, body []byte, o publishOptions) (Ack, error) {
 	pending, err := r.submit(ctx, body, o, func(uint64, error) {})
 	if err != nil {
@@ -219,8 +219,9 @@ func (r *Room) check(body []byte, o publishOptions) error {
 	invalid := func(problem string, values ...any) error {
 		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
 	}
-	if err := checkHeaders("publish to "+r.Subject(), o.headers); err != nil {
-		return err
+	// The text of the step is built only for an error.
+	if checkHeaders("", o.headers) != nil {
+		return checkHeaders("publish to "+r.Subject(), o.headers)
 	}
 
 	switch {

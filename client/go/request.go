@@ -1,10 +1,11 @@
 package unibus
 
 import (
+	"bytes"
 	"context"
+	"encoding/binary"
 	"encoding/hex"
 	"errors"
-	"fmt"
 	"slices"
 	"strconv"
 	"sync"
@@ -13,6 +14,7 @@ import (
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
+	"unibus/internal/publish"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -47,6 +49,7 @@ const (
 
 	defaultRequestTimeout = 10 * time.Second
 	requestIDBytes        = 16
+	producerBytes         = 8
 	// All request ids of a line begin with the same bytes, by which the nodes select its answers. The other
 	// bytes count its requests.
 	prefixBytes = 8
@@ -71,7 +74,8 @@ func (m *Message) step() (kind, id string) {
 }
 
 func (m *Message) isAddressedTo(producer []byte) bool {
-	return slices.Contains(m.Headers, Header{toHeader, hex.EncodeToString(producer)})
+	var digits [2 * producerBytes]byte
+	return slices.Contains(m.Headers, Header{toHeader, string(hex.AppendEncode(digits[:0], producer))})
 }
 
 // hasSpareHeaders reports whether a program's headers leave space for all that the SDK may add to them: those of the
@@ -87,11 +91,17 @@ func hasSpareHeaders(headers []*v1.Header) bool {
 }
 
 // listen subscribes to the room, and passes on the readable messages that belong to requests. It returns once the
-// subscription stands. The channel gets the error that ends it.
+// subscription stands. The channel gets the error that ends it. In an ephemeral room, the room's publisher follows the
+// subscription from node to node.
 func (r *Room) listen(
 	waiting, life context.Context, selector *v1.RequestSelector, hear func(kind, id string, m *Message),
 ) (<-chan error, error) {
-	selected := func(o *readOptions) { o.selector = selector }
+	selected := func(o *readOptions) {
+		o.selector = selector
+		if !r.info.Policy.Persist {
+			o.onNode = r.publisher.Prefer
+		}
+	}
 	ready := make(chan struct{})
 	ended := make(chan error, 1)
 	go func() {
@@ -128,18 +138,58 @@ func (r *Room) listen(
 	}
 }
 
-// say publishes a step of a request. It ignores the loss of a message, because the protocol repeats it.
+// say publishes a step of a request, and takes over its body. It ignores the loss of a message, because the protocol
+// repeats it.
 func (r *Room) say(ctx context.Context, kind, id string, body []byte, headers ...*v1.Header) error {
 	return ignoreTransient(r.sendStep(ctx, kind, id, body, headers...))
 }
 
 func (r *Room) sendStep(ctx context.Context, kind, id string, body []byte, headers ...*v1.Header) error {
-	o := publishOptions{headers: append(slices.Clip(headers), &v1.Header{Name: kind, Value: id})}
+	return r.sendMessage(ctx, kind, id, &publish.Message{Body: body, Headers: headers})
+}
+
+// sendMessage publishes a message as a step of a request, and waits for the node's answer.
+func (r *Room) sendMessage(ctx context.Context, kind, id string, m *publish.Message) error {
+	if err := r.enqueueStep(ctx, kind, id, m); err != nil {
+		return err
+	}
+	if !awaitClosed(ctx, m.Done) {
+		return r.publisher.Doubt(m, fault.Ended(ctx))
+	}
+	return m.Err
+}
+
+func (r *Room) enqueueStep(ctx context.Context, kind, id string, m *publish.Message) error {
+	o := publishOptions{headers: append(slices.Clip(m.Headers), &v1.Header{Name: kind, Value: id})}
 	if kind == requestHeader {
 		r.trace(ctx, &o)
 	}
-	_, err := r.send(ctx, body, o)
-	return err
+	if err := r.check(m.Body, o); err != nil {
+		return err
+	}
+	m.Headers = o.headers
+	m.Traceparent = o.traceparent
+	return r.publisher.Enqueue(ctx, m)
+}
+
+// sendQuestion publishes a copy of a call's question. It waits for the node's answer, or for the call's last message,
+// which may come first.
+func (l *line) sendQuestion(ctx context.Context, c *call, m *publish.Message) error {
+	if err := l.room.enqueueStep(ctx, requestHeader, c.id, m); err != nil {
+		return err
+	}
+	for {
+		select {
+		case c.last = <-c.heard:
+			return nil
+		case <-c.hasParts:
+			l.showParts(c)
+		case <-m.Done:
+			return m.Err
+		case <-ctx.Done():
+			return l.room.publisher.Doubt(m, fault.Ended(ctx))
+		}
+	}
 }
 
 func ignoreTransient(err error) error {
@@ -152,15 +202,17 @@ func ignoreTransient(err error) error {
 // line is the subscription that all requests to a room share.
 type line struct {
 	life context.Context
+	// room publishes the steps of the requests.
+	room *Room
 	// ready is closed once the subscription stands.
 	ready     chan struct{}
 	prefix    []byte
 	counter   uint64
-	idle      *time.Timer
 	checkedAt time.Time
 
-	mu    sync.Mutex
-	calls map[string]*call
+	mu     sync.Mutex
+	calls  map[string]*call
+	usedAt time.Time
 	// invitations has the newest last.
 	invitations []invitation
 }
@@ -183,6 +235,10 @@ type invitation struct {
 type call struct {
 	id    string
 	heard chan *Message
+	// last is the call's last message if that has arrived before the acknowledgement of the question.
+	last *Message
+	// defersAck is true if the node may acknowledge the question late.
+	defersAck bool
 	// show is nil unless the requester wants the parts of the answer. hasParts is signalled when some are waiting.
 	show       func(part []byte)
 	hasParts   chan struct{}
@@ -265,6 +321,8 @@ func (l *line) useInvitation(c *call, rosterChanges uint64) bool {
 		l.invitations = l.invitations[:len(l.invitations)-1]
 		if time.Now().Before(newest.until) && newest.rosterChanges == rosterChanges {
 			c.to = &newest.from
+			// Concurrent questions wait for each other's acknowledgements, and so share a signature.
+			c.defersAck = len(l.calls) == 1
 			return true
 		}
 	}
@@ -295,7 +353,7 @@ func (r *Room) join(ctx context.Context, c *call) (*line, error) {
 		r.openLine()
 	}
 	l := r.line
-	l.idle.Reset(lineIdleMax)
+	defer l.noteUse()
 	select {
 	case <-l.ready:
 	case <-l.life.Done():
@@ -311,27 +369,42 @@ func (r *Room) join(ctx context.Context, c *call) (*line, error) {
 	}
 
 	l.counter++
-	c.id = fmt.Sprintf("%x%016x", l.prefix, l.counter)
+	var id [requestIDBytes]byte
+	c.id = hex.EncodeToString(binary.BigEndian.AppendUint64(append(id[:0], l.prefix...), l.counter))
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.calls[c.id] = c
-	l.idle.Reset(lineIdleMax)
 	return l, nil
+}
+
+func (l *line) noteUse() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.usedAt = time.Now()
 }
 
 func (l *line) leave(id string) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.calls, id)
-	l.idle.Reset(lineIdleMax)
+	l.usedAt = time.Now()
 }
 
 // openLine subscribes in the background, so that the next request profits even if this one times out.
 func (r *Room) openLine() {
 	life, end := context.WithCancelCause(r.bus.conn.Life())
 	l := &line{life: life, ready: make(chan struct{}), prefix: signed.Random(prefixBytes), calls: map[string]*call{}}
+	switch {
+	case r.line != nil:
+		l.room = r.line.room
+	case r.info.Policy.Persist:
+		l.room = r
+	default:
+		// This publisher changes its node with the subscription, which must not disturb the order of other messages.
+		l.room = r.withOwnPublisher()
+	}
 	go func() {
-		ended, err := r.listen(life, life, &v1.RequestSelector{Requester: l.prefix}, l.hear)
+		ended, err := l.room.listen(life, life, &v1.RequestSelector{Requester: l.prefix}, l.hear)
 		if err == nil {
 			close(l.ready)
 			err = <-ended
@@ -339,16 +412,34 @@ func (r *Room) openLine() {
 		end(err)
 	}()
 
-	l.idle = time.AfterFunc(lineIdleMax, func() {
-		r.opening <- struct{}{}
-		defer func() { <-r.opening }()
-		l.mu.Lock()
-		defer l.mu.Unlock()
-		if len(l.calls) == 0 {
-			end(nil)
+	go func() {
+		for left := lineIdleMax; life.Err() == nil; left = r.closeIfIdle(l, end) {
+			sleep(life, left)
 		}
-	})
+	}()
 	r.line = l
+}
+
+// withOwnPublisher returns a handle for the steps of requests, which have a producer of their own.
+func (r *Room) withOwnPublisher() *Room {
+	publisher := r.bus.publishers.New(r.bus.keys, r.info, r.protection)
+	return &Room{bus: r.bus, id: r.id, info: r.info, protection: r.protection, publisher: publisher}
+}
+
+// closeIfIdle ends a line that has had no call for lineIdleMax, and otherwise returns the time until that can be so.
+func (r *Room) closeIfIdle(l *line, end context.CancelCauseFunc) time.Duration {
+	r.opening <- struct{}{}
+	defer func() { <-r.opening }()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(l.calls) > 0 {
+		return lineIdleMax
+	}
+	left := lineIdleMax - time.Since(l.usedAt)
+	if left <= 0 {
+		end(nil)
+	}
+	return left
 }
 
 func (r *Room) checkNoConsumers(ctx context.Context) error {
@@ -440,9 +531,10 @@ func (r *Room) attempt(
 	}
 	defer l.leave(c.id)
 
-	o.headers = slices.Clone(o.headers)
+	// The SDK adds two headers.
+	o.headers = append(make([]*v1.Header, 0, len(o.headers)+2), o.headers...)
 	ask := func(ctx context.Context) error {
-		err := r.sendStep(ctx, askHeader, c.id, nil)
+		err := l.room.sendStep(ctx, askHeader, c.id, nil)
 		isLastAskSent = err == nil
 		hasAsked = hasAsked || isLastAskSent
 		return ignoreTransient(err)
@@ -462,7 +554,8 @@ func (r *Room) attempt(
 		if !l.addCopy(c) {
 			return nil
 		}
-		err := r.sendStep(ctx, requestHeader, c.id, body, o.headers...)
+		// The caller may change the body once a cancelled request has returned.
+		err := l.sendQuestion(ctx, c, &publish.Message{Headers: o.headers, Body: bytes.Clone(body), DefersAck: c.defersAck})
 		if isTurnedAway(err) && l.dropCopy(c) {
 			return errRefused
 		}
@@ -568,10 +661,11 @@ func (l *line) repeat(
 ) (*Message, error) {
 	for ; ; pause = min(2*pause, pauseMax) {
 		begun := time.Now()
-		if err := send(); err != nil {
-			return nil, err
+		if err := send(); err != nil || c.last != nil {
+			return c.last, err
 		}
-		m, err := l.await(ctx, c, pause+travelTime(time.Since(begun)))
+		latency := ackLatency(begun, c.defersAck)
+		m, err := l.await(ctx, c, latency+pause+travelTime(latency)-time.Since(begun))
 		if m != nil || err != nil {
 			return m, err
 		}
@@ -599,3 +693,11 @@ func (l *line) await(ctx context.Context, c *call, timeout time.Duration) (*Mess
 
 // travelTime estimates the time until a message is answered from the latency of publishing it.
 func travelTime(latency time.Duration) time.Duration { return min(4*latency, 2*time.Second) }
+
+// ackLatency returns the time since a message was sent, without that for which its acknowledgement may have been held.
+func ackLatency(sentAt time.Time, defersAck bool) time.Duration {
+	if defersAck {
+		return max(0, time.Since(sentAt)-publish.DeferralMax)
+	}
+	return time.Since(sentAt)
+}

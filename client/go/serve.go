@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"unibus/internal/fault"
+	"unibus/internal/publish"
 	v1 "unibus/v1"
 )
 
@@ -69,8 +70,7 @@ func (r *Room) Serve(
 	defer end(nil)
 
 	// A requester addresses a service by its producer, so each service needs a publisher of its own.
-	own := &Room{bus: r.bus, id: r.id, info: r.info, protection: r.protection}
-	own.publisher = r.bus.publishers.New(r.bus.keys, r.info, r.protection)
+	own := r.withOwnPublisher()
 	own.publisher.KeepProducer()
 	defer own.publisher.Close(life)
 	s := &service{
@@ -78,16 +78,21 @@ func (r *Room) Serve(
 		room:        own,
 		handler:     handler,
 		life:        life,
-		events:      make(chan func()),
+		changed:     make(chan struct{}, 1),
 		offered:     map[string]*time.Time{},
 		accepted:    map[string]bool{},
 		answers:     map[string]outcome{},
 		refused:     map[string]bool{},
 	}
 	hear := func(kind, id string, m *Message) { s.post(func() { s.hear(kind, id, m) }) }
-	ended, err := r.listen(working, life, &v1.RequestSelector{Replier: own.publisher.Producer()}, hear)
-	if err == nil {
+	// No handler runs before the service is ready, nor at all if it fails to subscribe.
+	s.mu.Lock()
+	ended, err := own.listen(working, life, &v1.RequestSelector{Replier: own.publisher.Producer()}, hear)
+	if s.hasEnded = err != nil; err == nil {
 		o.onReady()
+	}
+	s.mu.Unlock()
+	if err == nil {
 		err = s.run(working, ended, done)
 	}
 	if !r.bus.isClosing() || ctx.Err() != nil || s.failure != nil {
@@ -101,28 +106,37 @@ func (r *Room) Serve(
 // run serves until the context or the subscription has ended, and no more questions can come. It calls onDrained when it
 // has stopped, and has answered all accepted requests.
 func (s *service) run(ctx context.Context, ended <-chan error, onDrained func()) error {
-	for stop := ctx.Done(); s.isNeeded(); s.advance() {
-		if s.isDrained() {
+	for stop := ctx.Done(); ; {
+		s.mu.Lock()
+		s.advance()
+		isDrained := s.isDrained()
+		s.hasEnded = !s.isNeeded() || s.life.Err() != nil
+		s.hasAlarm = len(s.held) > 0
+		alarm := s.alarm()
+		s.mu.Unlock()
+
+		switch {
+		case s.hasEnded && isDrained:
+			return s.failure
+		case s.hasEnded:
+			return fault.Ended(s.life)
+		case isDrained:
 			onDrained()
 		}
 		select {
-		case event := <-s.events:
-			event()
-		case <-s.alarm():
+		case <-s.changed:
+		case <-alarm:
+		case <-s.life.Done():
 		case err := <-ended:
-			s.fail(err)
-			s.expectsUntil = time.Time{}
+			s.post(func() {
+				s.fail(err)
+				s.expectsUntil = time.Time{}
+			})
 		case <-stop:
 			stop = nil
-			s.isStopping = true
-		case <-s.life.Done():
-			if s.isDrained() {
-				return s.failure
-			}
-			return fault.Ended(s.life)
+			s.post(func() { s.isStopping = true })
 		}
 	}
-	return s.failure
 }
 
 // AddReplyHeader adds a header to the answer to this request. Only the handler of [Room.Serve] may call it.
@@ -136,7 +150,14 @@ type service struct {
 	room    *Room
 	handler func(context.Context, *Message) ([]byte, error)
 	life    context.Context
-	events  chan func()
+	// changed wakes run, which only keeps the deadlines and waits for the end.
+	changed chan struct{}
+
+	// mu guards all further fields.
+	mu sync.Mutex
+	// hasAlarm is true if run wakes up in time for the oldest held question.
+	hasAlarm bool
+	hasEnded bool
 
 	// asked holds the requests that wait for an offer, in the order of their first asks.
 	asked    []ask
@@ -207,10 +228,20 @@ func (s *service) expectQuestions(within time.Duration) {
 	}
 }
 
+// post applies an event and its consequences in the caller's goroutine, unless the service has ended.
 func (s *service) post(event func()) {
-	select {
-	case s.events <- event:
-	case <-s.life.Done():
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.hasEnded || s.life.Err() != nil {
+		return
+	}
+	event()
+	s.advance()
+	if s.isStopping || len(s.held) > 0 && !s.hasAlarm {
+		select {
+		case s.changed <- struct{}{}:
+		default:
+		}
 	}
 }
 
@@ -245,7 +276,7 @@ func (s *service) hearQuestion(id string, m *Message) {
 	case !m.isAddressedTo(s.room.publisher.Producer()) || s.accepted[id]:
 	case isAnswered:
 		go func() {
-			_, err := s.reply(id, answer)
+			_, err := s.reply(id, answer, false)
 			s.post(func() { s.fail(err) })
 		}()
 	case !s.refused[id] && s.forgotten.mayContain(id):
@@ -335,7 +366,7 @@ func (s *service) offer(id string, begun *time.Time) {
 	})
 }
 
-// start runs the handler. Its slot is free before the reply is sent, since the next question may follow at once.
+// start runs the handler in a goroutine, which also sends the reply.
 func (s *service) start(request *Message) {
 	_, id := request.step()
 	request.parts = newParts(s.life, s.room, id)
@@ -343,22 +374,47 @@ func (s *service) start(request *Message) {
 	s.room.bus.unfinished.Add(1)
 	go func() {
 		begun := time.Now()
-		operation := Operation{Name: "serve", Subject: request.Subject, Message: request}
-		// A service that is stopped finishes its work.
-		result := s.room.bus.handle(context.WithoutCancel(s.life), operation, s.timeout, s.handler)
-		took := time.Since(begun)
-		// The next handler may reuse the buffer.
-		result.answer = request.parts.end(result.answer)
-		s.post(func() {
-			s.running--
-			s.isQuick = took <= quickHandler
-			if len(s.held) > 0 {
-				s.contendedReplies++
-			}
-			invites := took < invitationStands && s.mayInvite() && hasSpareHeaders(result.headers)
-			go s.answer(id, result, invites && s.room.bus.invited.add())
+		// A service that is stopped finishes its work, so its life ends only with the bus.
+		ctx, end := s.room.bus.tracer.Start(s.life, Operation{Name: "serve", Subject: request.Subject, Message: request})
+		ctx, cancel := context.WithTimeout(ctx, s.timeout)
+		sequence := request.Sequence
+		keep := context.AfterFunc(ctx, func() {
+			end(sequence, context.Cause(ctx))
+			s.finish(id, request.parts, abandoned(request, context.Cause(ctx), s.timeout), time.Since(begun))
 		})
+
+		var result outcome
+		defer func() {
+			isAwaited := keep()
+			cancel()
+			if isAwaited {
+				end(sequence, result.err)
+				s.finish(id, request.parts, result, time.Since(begun))
+			}
+		}()
+		callHandler(ctx, request, s.handler, &result)
 	}()
+}
+
+// finish sends the result of a handler. Its slot is free before that, since the next question may follow at once.
+func (s *service) finish(id string, written *parts, result outcome, took time.Duration) {
+	// The next handler may reuse the buffer.
+	result.answer = written.end(result.answer)
+	var isServing, invites, isAlone bool
+	s.post(func() {
+		isServing = true
+		s.running--
+		s.isQuick = took <= quickHandler
+		if len(s.held) > 0 {
+			s.contendedReplies++
+		}
+		invites = took < invitationStands && s.mayInvite() && hasSpareHeaders(result.headers) && s.room.bus.invited.add()
+		isAlone = s.running+len(s.held) == 0
+	})
+	if isServing {
+		// Concurrent replies wait for each other's acknowledgements, and so share a signature.
+		s.answer(id, result, invites, invites && isAlone)
+	}
 }
 
 func (s *service) mayInvite() bool {
@@ -372,18 +428,19 @@ func (s *service) mayInvite() bool {
 }
 
 // answer sends the first reply to a request, and keeps it for repetitions.
-func (s *service) answer(id string, result outcome, invites bool) {
+func (s *service) answer(id string, result outcome, invites, defersAck bool) {
 	var own []*v1.Header
 	if invites {
 		own = append(own, &v1.Header{Name: inviteHeader, Value: id})
 	}
 	begun := time.Now()
-	sent, err := s.reply(id, result, own...)
+	sent, err := s.reply(id, result, defersAck, own...)
+	latency := ackLatency(begun, defersAck)
 	s.room.bus.unfinished.Add(-1)
 	s.post(func() {
 		s.fail(err)
 		if invites {
-			s.expectQuestions(invitationWait + travelTime(time.Since(begun)))
+			s.expectQuestions(invitationWait + travelTime(latency) + latency - time.Since(begun))
 		}
 		delete(s.accepted, id)
 		s.keep(id, sent)
@@ -405,9 +462,10 @@ func (s *service) keep(id string, sent outcome) {
 }
 
 // reply sends the result of a handler, or a failure if the answer exceeds a limit. It returns what it has sent.
-func (s *service) reply(id string, result outcome, own ...*v1.Header) (outcome, error) {
+func (s *service) reply(id string, result outcome, defersAck bool, own ...*v1.Header) (outcome, error) {
 	if result.reason == "" {
-		err := s.room.say(s.life, replyHeader, id, result.answer, slices.Concat(result.headers, own)...)
+		m := &publish.Message{Headers: slices.Concat(result.headers, own), Body: result.answer, DefersAck: defersAck}
+		err := ignoreTransient(s.room.sendMessage(s.life, replyHeader, id, m))
 		if !errors.Is(err, fault.Invalid) {
 			return result, err
 		}

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"iter"
-	"slices"
 	"time"
 
 	"unibus/internal/e2e"
@@ -17,11 +16,7 @@ import (
 	v1 "unibus/v1"
 )
 
-const (
-	heartbeatMs = 1000
-	// After a change of node, this many ephemeral messages are recognised if the new node delivers them again.
-	recentMax = 1024
-)
+const heartbeatMs = 1000
 
 // ReadOption is an option of [Room.Messages] and [Bus.Messages].
 type ReadOption func(*readOptions)
@@ -34,6 +29,8 @@ type readOptions struct {
 	onReady     func()
 	isUncounted bool
 	selector    *v1.RequestSelector
+	// onNode learns the id of each node that the subscription uses. With it, the subscription follows the advice to move.
+	onNode func(id uint64)
 }
 
 // uncounted keeps the SDK's own reading out of [Stats].
@@ -124,8 +121,9 @@ type subscription struct {
 	history     *uint64
 	hasResponse bool
 	isCaughtUp  bool
-	recent      []ephemeralName
-	earlier     []ephemeralName
+	seen        repeats
+	// advisedNode is the node to which the subscription should move, or 0.
+	advisedNode uint64
 
 	// lastTimeMs has the time of the entry before each room's next sequence, by which a node notices a rollback of all
 	// disks. 0 means that the time is unknown.
@@ -141,11 +139,6 @@ type subscription struct {
 
 	backoff transport.Backoff
 	heardAt time.Time
-}
-
-type ephemeralName struct {
-	producer       string
-	number, timeMs uint64
 }
 
 func (s *subscription) run(ctx context.Context) error {
@@ -228,8 +221,8 @@ func (s *subscription) noteRead(room string, sequence uint64) {
 	}
 }
 
-// stream reads from one node.
-func (s *subscription) stream(ctx context.Context) error {
+// request returns the request that continues the subscription at its current positions.
+func (s *subscription) request() *v1.SubscribeRequest {
 	request := &v1.SubscribeRequest{
 		Filter:      s.filter,
 		Start:       s.start,
@@ -254,21 +247,25 @@ func (s *subscription) stream(ctx context.Context) error {
 			request.InterruptedRoomIds = append(request.InterruptedRoomIds, position.RoomId)
 		}
 	}
-	s.earlier = slices.Clone(s.recent)
+	return request
+}
 
+// stream reads from one node, and from those to which it is advised to move, until one fails.
+func (s *subscription) stream(ctx context.Context) error {
+	s.seen.noteNodeChange()
 	stream, err := s.bus.conn.Open(ctx, v1.MessageService_Subscribe_FullMethodName, 0)
 	if err != nil {
 		return err
 	}
-	defer stream.Close()
-	stream.Send(request)
-	stream.CloseSend()
+	from := &source{Stream: stream}
+	defer func() { from.Close() }()
+	from.Send(s.request())
+	from.CloseSend()
+	s.noteNode(from)
 
 	for {
-		response := &v1.SubscribeResponse{}
-		unguard := stream.Guard()
-		err := stream.Receive(response)
-		unguard()
+		got := from.receive()
+		err := got.err
 		switch {
 		case err == io.EOF && s.untilEnd:
 			s.ready()
@@ -277,17 +274,18 @@ func (s *subscription) stream(ctx context.Context) error {
 			err = fault.New(fault.Draining, "subscribe to %s: the node has ended the stream", s.filter)
 		}
 		if err != nil {
-			stream.Note(err)
+			from.Note(err)
 			return err
 		}
-		if response.Item == nil {
-			continue
-		}
-		if err := s.accept(ctx, response); err != nil {
+		if err := s.accept(ctx, got.response); err != nil {
 			return err
 		}
-		s.backoff = transport.Backoff{}
-		s.heardAt = time.Now()
+		if s.advisedNode != 0 && s.onNode != nil && from.CanMoveTo(s.advisedNode) {
+			if from, err = s.move(ctx, from, s.advisedNode); err != nil {
+				return err
+			}
+		}
+		s.advisedNode = 0
 	}
 }
 
@@ -298,7 +296,20 @@ func (s *subscription) ready() {
 	}
 }
 
+// accept handles a response. One without an item only reports progress.
 func (s *subscription) accept(ctx context.Context, response *v1.SubscribeResponse) error {
+	if response.Item == nil {
+		return nil
+	}
+	if err := s.acceptItem(ctx, response); err != nil {
+		return err
+	}
+	s.backoff = transport.Backoff{}
+	s.heardAt = time.Now()
+	return nil
+}
+
+func (s *subscription) acceptItem(ctx context.Context, response *v1.SubscribeResponse) error {
 	s.hasResponse = true
 	if restore := response.GetHeartbeat().GetRestore(); restore != nil {
 		if err := s.acceptRestore(restore); err != nil {
@@ -315,6 +326,7 @@ func (s *subscription) accept(ctx context.Context, response *v1.SubscribeRespons
 	case *v1.SubscribeResponse_Ephemeral:
 		return s.acceptBatch(ctx, item.Ephemeral, true)
 	case *v1.SubscribeResponse_Heartbeat:
+		s.advisedNode = item.Heartbeat.RequestNode
 		for _, room := range item.Heartbeat.InterruptedRoomIds {
 			s.interrupted[string(room)] = true
 		}
@@ -433,7 +445,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 		switch {
 		case ctx.Err() != nil:
 			return fault.Ended(ctx)
-		case isEphemeral && slices.Contains(s.earlier, nameOf(delivery)):
+		case isEphemeral && s.seen.isRepeat(nameOf(delivery)):
 			continue
 		case isEphemeral || !hasPosition:
 		case delivery.Sequence < next:
@@ -448,7 +460,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			return err
 		}
 		if isEphemeral {
-			s.recent = append(s.recent[max(0, len(s.recent)+1-recentMax):], nameOf(delivery))
+			s.seen.add(nameOf(delivery))
 		} else {
 			s.next[room] = delivery.Sequence + 1
 			s.lastTimeMs[room] = delivery.TimeMs
@@ -467,11 +479,6 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 		}
 	}
 	return nil
-}
-
-func nameOf(delivery *v1.Delivery) ephemeralName {
-	message := delivery.GetMessage()
-	return ephemeralName{string(message.GetProducerId()), message.GetNumber(), delivery.TimeMs}
 }
 
 // open returns nil for an entry that is not a message.

@@ -24,11 +24,11 @@ const (
 	logBytesMax = 4 << 10
 )
 
-// Cluster is a running cluster of one node.
+// Cluster is a running cluster, of one node unless its options say otherwise.
 type Cluster struct {
 	// Identity is the content of the admin's identity file, and Authority the certificate that clients trust.
 	Identity, Authority string
-	// Address is the node's address for clients.
+	// Address is the first node's address for clients.
 	Address string
 	// Dir is the temporary directory.
 	Dir string
@@ -67,8 +67,11 @@ func Start(program, home string, options ...string) (*Cluster, error) {
 }
 
 func (c *Cluster) spawn(program, home string, options []string) (err error) {
-	c.shell = exec.Command("/bin/sh", "-c", script, c.Dir, program, "dev", "--json", "--control", "--nodes", "1",
+	c.shell = exec.Command("/bin/sh", "-c", script, c.Dir, program, "dev", "--json", "--control",
 		"--dir", filepath.Join(home, "dev"))
+	if !slices.Contains(options, "--nodes") {
+		c.shell.Args = append(c.shell.Args, "--nodes", "1")
+	}
 	c.shell.Args = append(c.shell.Args, options...)
 	c.shell.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return strings.HasPrefix(entry, "UNIBUS_") })
 	c.shell.Env = append(c.shell.Env,

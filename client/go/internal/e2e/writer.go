@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync"
 
 	"golang.org/x/crypto/chacha20poly1305"
 	"google.golang.org/protobuf/encoding/protowire"
@@ -92,14 +93,19 @@ func (w *Writer) IsCurrent() bool {
 	return w.isCurrent() && w.count < sessionMessagesMax
 }
 
+// attachedBuffers holds the buffers for attached bodies, which are needed only until their message is encoded.
+var attachedBuffers = sync.Pool{New: func() any { return new([]byte) }}
+
 // Seal encrypts messages, as runs if there are enough of them. The caller must publish them in this order.
 func (w *Writer) Seal(drafts ...Draft) ([]SealedMessage, error) {
 	all := make([]SealedMessage, 0, len(drafts))
+	buffer := attachedBuffers.Get().(*[]byte)
+	defer attachedBuffers.Put(buffer)
 	for group := range slices.Chunk(drafts, runMessagesMax) {
 		content := w.newContent()
 		var bodies []*v1.SealedBody
 		if len(group) < runMessagesMin {
-			bodies = []*v1.SealedBody{sealAlone(content, group[0])}
+			bodies = []*v1.SealedBody{sealAlone(content, group[0], buffer)}
 		} else {
 			key := signed.Random(chacha20poly1305.KeySize)
 			content.Run, bodies = sealRun(key, signed.Random(len(group)*saltBytes), group)
@@ -132,8 +138,9 @@ func (w *Writer) newContent() *v1.SealedContent {
 	}
 }
 
-// sealAlone puts a message that belongs to no run into its content, or attaches it to the returned body.
-func sealAlone(content *v1.SealedContent, draft Draft) *v1.SealedBody {
+// sealAlone puts a message that belongs to no run into its content, or attaches it to the returned body. The
+// attached bytes lie in buffer.
+func sealAlone(content *v1.SealedContent, draft Draft, buffer *[]byte) *v1.SealedBody {
 	headersHash := hashHeaders(draft.Headers)
 	content.HeadersHash = headersHash[:]
 	if len(draft.Body) < attachedBytesMin {
@@ -141,7 +148,8 @@ func sealAlone(content *v1.SealedContent, draft Draft) *v1.SealedBody {
 		return &v1.SealedBody{}
 	}
 	content.AttachedKey = signed.Random(chacha20poly1305.KeySize)
-	attached := must(chacha20poly1305.New(content.AttachedKey)).Seal(nil, zeroNonce[:], draft.Body, nil)
+	attached := must(chacha20poly1305.New(content.AttachedKey)).Seal((*buffer)[:0], zeroNonce[:], draft.Body, nil)
+	*buffer = attached
 	attachedHash := signed.Sum(attached)
 	content.AttachedHash = attachedHash[:]
 	return &v1.SealedBody{Attached: attached}
@@ -179,9 +187,27 @@ func hashHeaders(headers []*v1.Header) hash {
 	if len(headers) == 0 {
 		return noHeadersHash
 	}
-	var encoded []byte
+	// The headers of a request fit, and so need no allocation.
+	encoded := make([]byte, 0, 256)
 	for _, header := range headers {
-		encoded = protowire.AppendBytes(encoded, signed.Encode(&v1.Header{Name: header.Name, Value: header.Value}))
+		encoded = protowire.AppendVarint(encoded, uint64(textFieldSize(header.Name)+textFieldSize(header.Value)))
+		encoded = appendTextField(encoded, 1, header.Name)
+		encoded = appendTextField(encoded, 2, header.Value)
 	}
 	return signed.Sum(encoded)
+}
+
+// appendTextField encodes a field of a v1.Header as protobuf does, which leaves out an empty one.
+func appendTextField(encoded []byte, number protowire.Number, text string) []byte {
+	if text == "" {
+		return encoded
+	}
+	return protowire.AppendString(protowire.AppendTag(encoded, number, protowire.BytesType), text)
+}
+
+func textFieldSize(text string) int {
+	if text == "" {
+		return 0
+	}
+	return 1 + protowire.SizeBytes(len(text))
 }

@@ -36,6 +36,8 @@ type Message struct {
 	Upload *v1.Upload
 	// Traceparent names the span that the nodes continue, or is empty.
 	Traceparent string
+	// DefersAck lets the node of an ephemeral room acknowledge the message late. Later messages do not wait for that.
+	DefersAck bool
 	// OnResult, if set, is called before Done is closed.
 	OnResult func(sequence uint64, err error)
 
@@ -63,6 +65,8 @@ type Publisher struct {
 	sender sender
 	// idsReachMs is the time for which the room remembers every message id, by the nodes' latest answer.
 	idsReachMs atomic.Uint64
+	// preferred is the id of the node at which publishing is fastest, or 0.
+	preferred atomic.Uint64
 	// isDismissed makes the publisher rest and leave its group as soon as it has no work.
 	isDismissed atomic.Bool
 
@@ -87,7 +91,8 @@ type Publisher struct {
 // New returns a publisher for a room whose protection was verified. Nothing is sent yet.
 func (g *Group) New(keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *Publisher {
 	p := &Publisher{group: g, conn: g.conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
-	p.sender = sender{Publisher: p, keys: keys, room: room, leader: room.Leader, number: 1}
+	p.sender = sender{Publisher: p, keys: keys, room: room, number: 1}
+	p.preferred.Store(room.Leader)
 	p.idsReachMs.Store(room.IdsReachMs)
 	p.sender.isEncrypted = protection == e2e.Keyrings
 	if protection == e2e.Signed {
@@ -102,6 +107,9 @@ func (p *Publisher) Producer() []byte {
 	defer p.mu.Unlock()
 	return p.producer
 }
+
+// Prefer makes the publisher use the node with this id while that works. It changes over once no message is in flight.
+func (p *Publisher) Prefer(node uint64) { p.preferred.Store(node) }
 
 // KeepProducer keeps an idle publisher from releasing its producer. Its owner must call [Publisher.Close].
 func (p *Publisher) KeepProducer() {

@@ -25,6 +25,12 @@ const (
 	idleTimeout  = 10 * time.Second
 	// The nodes continue this many traces of a request.
 	tracesMax = 16
+
+	// DeferralMax is the longest time for which a node holds back the acknowledgement of a message with DefersAck.
+	DeferralMax = 100 * time.Millisecond
+	// A node holds back fewer than 64 answers. With requests of this size, they take half of pendingBytesMax at most.
+	deferredBatchBytesMax = 64 << 10
+	deferredRequestsMax   = 128
 )
 
 // sender is the state of a publisher's goroutine. A message moves from waiting to flight, and from there to its
@@ -45,7 +51,6 @@ type sender struct {
 	stale    []*Message
 	openedMs uint64
 
-	leader     uint64
 	backoff    transport.Backoff
 	progressAt time.Time
 }
@@ -59,8 +64,10 @@ type exchange struct {
 	// requests holds the number of messages in each unanswered request. Together they are the first `sent` in flight.
 	requests []int
 	sent     int
-	tag      uint64
-	unguard  func()
+	// isDeferred is true if the node may hold back the answer to the newest request.
+	isDeferred bool
+	tag        uint64
+	unguard    func()
 }
 
 func (s *sender) run() {
@@ -139,11 +146,11 @@ func (s *sender) openProducer() {
 
 // stream works over one stream until that fails or the publisher is idle.
 func (s *sender) stream() (err error) {
-	opened, err := s.conn.Open(s.conn.Life(), v1.MessageService_PublishStream_FullMethodName, s.leader)
+	opened, err := s.conn.Open(s.conn.Life(), v1.MessageService_PublishStream_FullMethodName, s.preferred.Load())
 	if err != nil {
 		return err
 	}
-	x := &exchange{Stream: opened, answers: make(chan *v1.PublishResponse, requestsMax), unguard: func() {}}
+	x := &exchange{Stream: opened, answers: make(chan *v1.PublishResponse, deferredRequestsMax), unguard: func() {}}
 	go x.receive()
 	defer func() {
 		x.unguard()
@@ -154,8 +161,8 @@ func (s *sender) stream() (err error) {
 	idle := time.NewTimer(idleTimeout)
 	defer idle.Stop()
 	for {
-		// Publishing at the leader is fastest. The next message opens a stream to it.
-		if s.isEmpty() && x.tag > 0 && x.IsAvoidable(s.leader) {
+		// The next message opens a stream to the preferred node.
+		if s.isEmpty() && x.tag > 0 && x.IsAvoidable(s.preferred.Load()) {
 			return nil
 		}
 		if err := s.fill(x); err != nil {
@@ -236,8 +243,7 @@ func (s *sender) advance(count int) []*Message {
 
 // fill sends requests until the window is full or no message is left.
 func (s *sender) fill(x *exchange) error {
-	// With one request at a time, a failure that an ephemeral room reports leaves no other message in doubt.
-	for len(x.requests) < requestsMax && (s.room.Policy.Persist || len(x.requests) == 0) {
+	for s.maySend(x) {
 		if x.sent == len(s.flight) {
 			if err := s.admit(); err != nil || x.sent == len(s.flight) {
 				return err
@@ -254,6 +260,7 @@ func (s *sender) fill(x *exchange) error {
 		batch := s.flight[x.sent:]
 		batch = batch[:batchLength(batch)]
 		x.tag++
+		x.isDeferred = s.mayDefer(x, batch)
 		request := &v1.PublishRequest{
 			Request:     x.tag,
 			RoomId:      s.room.RoomId,
@@ -263,6 +270,8 @@ func (s *sender) fill(x *exchange) error {
 			KeptMs:      uint64(min(producerKept+s.conn.Patience, 24*time.Hour).Milliseconds()),
 			Token:       token,
 			TtlMs:       uint64(batch[0].TTL.Milliseconds()),
+
+			DeferAcceptance: x.isDeferred,
 		}
 		for _, m := range batch {
 			request.Messages = append(request.Messages, m.wire)
@@ -278,6 +287,28 @@ func (s *sender) fill(x *exchange) error {
 		x.Send(request)
 	}
 	return nil
+}
+
+// maySend reports whether the window has space for another request. An ephemeral room gets one at a time, so that a
+// failure leaves no other message in doubt, and the waiting messages share a signature. Deferred requests do not count.
+func (s *sender) maySend(x *exchange) bool {
+	if s.room.Policy.Persist {
+		return len(x.requests) < requestsMax
+	}
+	return len(x.requests) == 0 || x.isDeferred && len(x.requests) < deferredRequestsMax
+}
+
+// mayDefer reports whether the node may hold back the acknowledgement of a batch.
+func (s *sender) mayDefer(x *exchange, batch []*Message) bool {
+	bytes := 0
+	for _, m := range batch {
+		if bytes += m.size; !m.DefersAck || bytes > deferredBatchBytesMax {
+			return false
+		}
+	}
+	// A change of the session or of the node waits for all answers.
+	keepsSession := !s.isEncrypted || s.writer != nil && s.writer.IsCurrent()
+	return !s.room.Policy.Persist && keepsSession && !x.IsAvoidable(s.preferred.Load())
 }
 
 // batchLength returns how many of the first messages share a request.
@@ -373,7 +404,7 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 		x.unguard = x.Guard()
 	}
 	if answer.Leader != 0 {
-		s.leader = answer.Leader
+		s.Prefer(answer.Leader)
 	}
 
 	if failure := answer.Failure; failure != nil {
@@ -384,7 +415,8 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 			s.reject(s.advance(left), err)
 			return nil
 		}
-		if err.Happened == fault.No && (len(x.requests) == 0 || err.Code == fault.DiskFull && x.isRestRefused()) {
+		needsCertainty := err.Code == fault.DiskFull || !s.room.Policy.Persist
+		if err.Happened == fault.No && (len(x.requests) == 0 || needsCertainty && x.isRestRefused()) {
 			x.sent = 0
 		}
 		return err
@@ -426,7 +458,8 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 }
 
 // isRestRefused waits for the answers to the requests behind a refused one, and reports whether they have stored nothing.
-// Without those answers, a publisher that gives up on a full room could not say that its messages are not stored.
+// Without those answers, a publisher that gives up on a full room could not say that its messages are not stored,
+// and one of an ephemeral room could not send them through another node.
 func (x *exchange) isRestRefused() bool {
 	mayBeStored := func(outcome *v1.PublishOutcome) bool { return outcome.GetReject() == nil }
 	for range x.requests {

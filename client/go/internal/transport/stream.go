@@ -3,6 +3,7 @@ package transport
 import (
 	"context"
 	"io"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
@@ -22,12 +23,56 @@ type Stream struct {
 
 // Open makes one attempt to open a stream, at the node with the preferred id if that is possible.
 func (c *Conn) Open(ctx context.Context, method string, preferred uint64) (*Stream, error) {
-	s := &Stream{conn: c, node: c.pick(preferred)}
+	s, err := c.open(ctx, method, c.pick(preferred))
+	if err != nil {
+		c.noteFailure(err)
+	}
+	return s, err
+}
+
+// OpenAt opens another stream at the node with this id. It returns nil if that fails, or if [Stream.CanMoveTo] is false.
+// That is no sign of an outage, because this stream works.
+func (s *Stream) OpenAt(ctx context.Context, method string, id uint64) *Stream {
+	if !s.CanMoveTo(id) {
+		return nil
+	}
+	other, _ := s.conn.open(ctx, method, s.conn.pick(id))
+	return other
+}
+
+// CanMoveTo reports whether the node with this id has a working address other than that of this stream. Behind a load
+// balancer, it has none.
+func (s *Stream) CanMoveTo(id uint64) bool {
+	picked := s.conn.pick(id)
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	return picked == s.conn.byID[id] && picked != s.node
+}
+
+// HasHeardWithin reports whether the stream's node has recently sent any bytes on its connection.
+func (s *Stream) HasHeardWithin(period time.Duration) bool {
+	return time.Since(epoch)-time.Duration(s.node.heard.Load()) < period
+}
+
+// NodeID returns the id of the stream's node, or 0 if no topology has named its address.
+func (s *Stream) NodeID() (newest uint64) {
+	s.conn.mu.Lock()
+	defer s.conn.mu.Unlock()
+	// A node that has healed keeps its address under a higher id.
+	for id, n := range s.conn.byID {
+		if n == s.node {
+			newest = max(newest, id)
+		}
+	}
+	return newest
+}
+
+func (c *Conn) open(ctx context.Context, method string, n *node) (*Stream, error) {
+	s := &Stream{conn: c, node: n}
 	s.ctx, s.cancel = c.Bind(ctx)
 	var err error
 	if s.token, err = c.authorize(s.ctx, s.node); err != nil {
 		s.Close()
-		c.noteFailure(err)
 		return nil, err
 	}
 
@@ -36,9 +81,7 @@ func (c *Conn) Open(ctx context.Context, method string, preferred uint64) (*Stre
 	description := &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}
 	if s.inner, err = s.node.channel.NewStream(ctx, description, method); err != nil {
 		defer s.Close()
-		err = s.node.translate(s.ctx, err, false)
-		c.noteFailure(err)
-		return nil, err
+		return nil, s.node.translate(s.ctx, err, false)
 	}
 	return s, nil
 }
