@@ -18,9 +18,11 @@ const (
 	// A helper starts for this many upcoming messages. Fewer are verified before another core has woken up.
 	messagesPerHelperMin = 4
 	// Helpers start once the reader has verified this many signatures of a batch, if at least one message in
-	// messagesPerSignatureMax has had its own. Long runs need no help, and the first messages load the keys.
+	// messagesPerSignatureMax has had its own. The first messages load the keys.
 	signaturesAloneMax      = 3
 	messagesPerSignatureMax = 8
+	// Long runs are worth help from this many upcoming messages on, which have four signatures.
+	runMessagesAheadMin = 4 * runMessagesMax
 )
 
 // lookahead is a reader's place in the batch that it opens.
@@ -52,6 +54,11 @@ type precheck struct {
 	signature *v1.MessageSignature
 }
 
+func (a *lookahead) isWorthHelp() bool {
+	hasManySignatures := a.signatures >= signaturesAloneMax && a.signatures*messagesPerSignatureMax >= a.passed
+	return hasManySignatures || a.signatures > 0 && len(a.upcoming)-a.passed >= runMessagesAheadMin
+}
+
 // ReadAhead announces the entries of one room that are about to be opened in this order, of which any may be left out.
 // They must not change meanwhile. Call [Reader.EndReadAhead] afterwards.
 func (r *Reader) ReadAhead(deliveries []*v1.Delivery) {
@@ -77,8 +84,7 @@ func (r *Reader) precheckOf(e Entry, protection Protection) *precheck {
 		return nil
 	}
 
-	isWorthHelp := a.signatures >= signaturesAloneMax && a.signatures*messagesPerSignatureMax >= a.passed
-	if a.prechecks == nil && isWorthHelp {
+	if a.prechecks == nil && a.isWorthHelp() {
 		r.startHelpers(e, protection)
 	}
 	index := a.passed

@@ -62,7 +62,6 @@ func TestSingleMessagesAreVerifiedAheadWithTheSameResults(t *testing.T) {
 	w := newWorld(t, stored())
 	writer := w.writer(w.bob)
 	stranger := w.writer(w.eve)
-	// The world stores no ticket, so only the first messages of a session can begin a reading.
 	var entries []Entry
 	for i := range 100 {
 		entries = append(entries, seal(writer, uint64(11+i), strconv.Itoa(i)))
@@ -100,9 +99,10 @@ func TestFiringsAreVerifiedAheadWithTheSameResults(t *testing.T) {
 	})
 }
 
-func TestLongRunsStartNoHelper(t *testing.T) {
+func TestOnlyManyRunsStartHelpers(t *testing.T) {
 	w := newWorld(t, stored())
-	w.readsTheSameAhead(sealMany(w.writer(w.bob), 11, 8*runMessagesMax), 0)
+	w.readsTheSameAhead(sealMany(w.writer(w.bob), 11, runMessagesAheadMin), 0)
+	w.readsTheSameAhead(withLies(sealMany(w.writer(w.bob), 11, 256)), 255)
 }
 
 func TestAnUnchangedEntryIsVerifiedOnceAndJudgedEachTime(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"golang.org/x/crypto/chacha20poly1305"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
@@ -282,10 +283,34 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 	return opened, err
 }
 
+var attachedField = (*v1.SealedBody)(nil).ProtoReflect().Descriptor().Fields().ByName("attached").Number()
+
+// parseSealed returns nil unless a body is encrypted. The field Attached, which has nearly all bytes, is not copied.
 func parseSealed(body []byte) *v1.SealedBody {
 	// The first field has the tag 0x0a and 32 bytes, which spares most plaintext the decoding.
+	if !bytes.HasPrefix(body, []byte{0x0a, 32}) {
+		return nil
+	}
+
 	sealed := &v1.SealedBody{}
-	if !bytes.HasPrefix(body, []byte{0x0a, 32}) || proto.Unmarshal(body, sealed) != nil {
+	merge := proto.UnmarshalOptions{Merge: true}.Unmarshal
+	merged := 0
+	for at := 0; at < len(body); {
+		number, kind, size := protowire.ConsumeField(body[at:])
+		if size < 0 {
+			return nil
+		}
+		if number == attachedField && kind == protowire.BytesType {
+			if merge(body[merged:at], sealed) != nil {
+				return nil
+			}
+			_, _, tagSize := protowire.ConsumeTag(body[at:])
+			sealed.Attached, _ = protowire.ConsumeBytes(body[at+tagSize:])
+			merged = at + size
+		}
+		at += size
+	}
+	if merge(body[merged:], sealed) != nil {
 		return nil
 	}
 	return sealed

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"bytes"
 	"encoding/hex"
 	"encoding/json"
 	"os"
@@ -73,7 +74,27 @@ func sealMany(writer *Writer, first uint64, count int) (entries []Entry) {
 	return entries
 }
 
-func sealedOf(e Entry) *v1.SealedBody { return parseSealed(e.Message.Body) }
+func sealedOf(e Entry) *v1.SealedBody { return proto.CloneOf(parseSealed(e.Message.Body)) }
+
+func FuzzASealedBodyIsParsedAsByProtobuf(f *testing.F) {
+	whole := signed.Encode(&v1.SealedBody{
+		SessionId: make([]byte, 32), Ciphertext: []byte("head"), Attached: []byte("body"), Run: &v1.RunPlace{Position: 1},
+	})
+	twice := slices.Concat(whole, signed.Encode(&v1.SealedBody{Attached: []byte("later"), Epoch: 2}))
+	for length := range len(twice) + 1 {
+		f.Add(twice[:length])
+	}
+
+	f.Fuzz(func(t *testing.T, body []byte) {
+		expected := &v1.SealedBody{}
+		if !bytes.HasPrefix(body, whole[:2]) || proto.Unmarshal(body, expected) != nil {
+			expected = nil
+		}
+		if found := parseSealed(body); !proto.Equal(found, expected) {
+			t.Errorf("found %v, expected %v", found, expected)
+		}
+	})
+}
 
 func withSealed(e Entry, change func(*v1.SealedBody)) Entry {
 	sealed := sealedOf(e)
