@@ -93,3 +93,5 @@ pub const REOPENED_JOBS_LEVEL: u32 = 15;
 /// The feature level from which a room that is filled from a backup keeps other publishers waiting, and gets the senders,
 /// the message ids and the jobs that were set aside.
 pub const ROOM_COPIES_LEVEL: u32 = 15;
+/// The feature level from which a fetch can carry results, and from which prefetching is safe as every worker's default.
+pub const FETCH_AHEAD_LEVEL: u32 = 15;

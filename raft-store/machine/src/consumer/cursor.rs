@@ -13,7 +13,7 @@ use unibus_trust::mutants;
 
 use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
 use super::{dead, in_order, lease, rate};
-use crate::level::{JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
+use crate::level::{FETCH_AHEAD_LEVEL, JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
 use crate::limits::Limits;
 use crate::step::Step;
 
@@ -22,6 +22,9 @@ use crate::step::Step;
 pub(super) const FAILURE_REASONS_MAX: usize = 128;
 /// Maximum length of a stored failure reason, in characters. Longer reasons are truncated.
 pub(super) const REASON_CHARS_MAX: usize = 200;
+/// Number of waiting entries in a consumer's row from which a fetch queues no more behind their keys just to find jobs to
+/// prefetch. One batch of them keeps the next fetch supplied, and leaves the row far from overflowing.
+const PREFETCH_WAITING_MAX: u32 = 256;
 const DEFAULT_REASON: &str = "failed, and its worker gave no reason";
 /// The reason of a job that waited for a retry when it was given up. Only the reason of a last delivery is stored, so
 /// there is none if the limit was lowered after the failure.
@@ -41,6 +44,10 @@ pub(super) struct Cursor {
     pub(super) worker_id: Option<u64>,
     /// The id of the lease under which this fetch hands out entries, or 0 below feature level 14.
     pub(super) lease_id: u64,
+    /// Number of entries of this fetch for which a handler is free. Further ones are prefetched.
+    pub(super) free_handlers: u32,
+    /// Whether the shard's feature level has the rules for workers that prefetch by default.
+    pub(super) has_fetch_ahead: bool,
     /// Whether the shard's feature level identifies each delivery by a lease id.
     pub(super) has_lease_ids: bool,
     /// Whether the shard's feature level stores each dead letter in a row of its own.
@@ -82,6 +89,8 @@ impl Cursor {
             fetch_id: 0,
             worker_id: None,
             lease_id: 0,
+            free_handlers: u32::MAX,
+            has_fetch_ahead: group.feature_level >= FETCH_AHEAD_LEVEL,
             has_lease_ids: group.feature_level >= LEASES_LEVEL,
             has_dead_letter_rows: group.feature_level >= WORK_QUEUES_LEVEL,
             new_entries_end: u64::MAX,
@@ -273,6 +282,7 @@ impl Cursor {
             confirm: self.runs_held_by_fetch().any(|run| run.unconfirmed),
             ack_wait_ms: if self.fetch_id == 0 { 0 } else { self.settings.ack_wait_ms },
             runs,
+            lost: Vec::new(),
         }
     }
 
@@ -398,10 +408,18 @@ impl Cursor {
         let mut count = 0;
         let mut may_wait = if self.has_overflow { u32::MAX } else { self.waiting_max - self.unacked.waiting_slots() };
         let due_ms = if self.has_dead_letter_rows { KEY_WAIT_DUE_MS } else { self.now };
+        let handed_out: u64 = out.iter().map(|run| u64::from(run.count)).sum();
+        let idle_handlers = u64::from(self.free_handlers).saturating_sub(handed_out);
+        let mut waiting = self.unacked.waiting_slots();
         for sequence in new {
             let Some(key) = in_order::ordering_key_of(keys, sequence).filter(|_| count < left && may_wait > 0) else {
                 break;
             };
+            // A worker that asks for more jobs than there are keys would otherwise move the backlog into the overflow.
+            let is_prefetch = self.has_fetch_ahead && count >= idle_handlers;
+            if is_prefetch && waiting >= PREFETCH_WAITING_MAX && key != 0 && taken.contains(&key) {
+                break;
+            }
             self.pass_new_entries(1);
             if key == 0 || taken.insert(key) || mutants::is(mutants::KEY_IGNORED) {
                 self.hand_out(sequence, 1, 1, key, out);
@@ -412,6 +430,7 @@ impl Cursor {
                 self.unacked.put(UnackedRun { waits: true, ..run });
                 let has_joined = self.has_dead_letter_rows && self.unacked.runs().len() == runs_before;
                 may_wait -= u32::from(!has_joined);
+                waiting += u32::from(!has_joined);
             }
         }
         count
@@ -460,16 +479,23 @@ impl Cursor {
                 self.record_default_reason(first, end, DEFAULT_REASON);
             }
             Outcome::Due if self.has_dead_letter_rows => self.make_due(first, end),
-            Outcome::InProgress => self.change_runs(first, end, |cursor, run| match run.dead {
-                true => run,
-                false => UnackedRun { due_ms: cursor.renewed_lease_end_ms(&run), waits: false, ..run },
-            }),
+            Outcome::InProgress => self.change_runs(first, end, Self::renew),
+            Outcome::Begun if self.has_fetch_ahead => {
+                self.change_runs(first, end, |cursor, run| UnackedRun { prefetched: false, ..cursor.renew(run) })
+            }
             Outcome::Release => {
                 self.change_runs(first, end, |cursor, run| cursor.schedule_release(run, delay_ms, waits))
             }
-            Outcome::Unspecified | Outcome::Due => return Err(invalid("settlement: its outcome is not set")),
+            Outcome::Unspecified | Outcome::Due | Outcome::Begun => {
+                return Err(invalid("settlement: its outcome is not set"));
+            }
         }
         Ok(())
+    }
+
+    /// Returns the entries of `run` with a renewed lease, unless they are dead letters.
+    fn renew(&self, run: UnackedRun) -> UnackedRun {
+        if run.dead { run } else { UnackedRun { due_ms: self.renewed_lease_end_ms(&run), waits: false, ..run } }
     }
 
     /// Ends the retry delay of the waiting entries in `from..to`, so that they are due now.

@@ -75,20 +75,27 @@ pub(super) fn begin_lease(cursor: &mut Cursor, count_max: u32, prefetch: u32) ->
     }
     cursor.lease_id = (cursor.row.last_lease_id + 1).max(cursor.now.saturating_mul(LEASE_IDS_PER_MS));
     let has_expired = cursor.unacked.runs().iter().any(|run| is_leased(run) && run.due_ms <= cursor.now);
-    if has_expired { count_for_free_handlers(count_max, prefetch) } else { count_max }
+    // Jobs that wait in a worker would begin in bursts beyond the rate. A job with one delivery must never run twice.
+    let needs_exact_deliveries = cursor.row.rate.is_some() || cursor.settings.deliveries_max == 1;
+    let grants_prefetch = !(has_expired || cursor.has_fetch_ahead && needs_exact_deliveries);
+    if grants_prefetch { count_max } else { count_for_free_handlers(count_max, prefetch) }
 }
 
-fn count_for_free_handlers(count_max: u32, prefetch: u32) -> u32 {
+pub(super) fn count_for_free_handlers(count_max: u32, prefetch: u32) -> u32 {
     count_max.saturating_sub(prefetch).max(1).min(count_max)
 }
 
-/// Records the lease of the entries that a fetch has handed out, and marks those for which no handler is free.
-pub(super) fn record_lease(cursor: &mut Cursor, handed_out: &[HandedOut], count_max: u32, prefetch: u32) {
+/// Records the lease of the entries that a fetch has handed out, and marks the prefetched ones.
+pub(super) fn record_lease(cursor: &mut Cursor, handed_out: &[HandedOut]) {
     if cursor.lease_id == 0 || handed_out.is_empty() {
         return;
     }
     cursor.row.last_lease_id = cursor.lease_id;
-    let mut free = count_for_free_handlers(count_max, prefetch);
+    let mut free = cursor.free_handlers;
+    // The first jobs are marked too, because a later one may kill the worker before their results are reported.
+    if cursor.has_fetch_ahead && handed_out.iter().map(|run| run.count).sum::<u32>() > free {
+        free = 0;
+    }
     for HandedOut { first_sequence, count, .. } in handed_out {
         let begun = free.min(*count);
         free -= begun;

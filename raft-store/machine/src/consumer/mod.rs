@@ -324,21 +324,40 @@ fn remove_from_room(step: &mut Step<'_>, id: &ConsumerId, row: ConsumerRow, room
     filter::pass_name_on(step, (id, room), &shared_with);
 }
 
+/// Applies the results that a fetch carries, and then hands out jobs.
 pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<CommandReply, Reject> {
     let id = ConsumerId::from_reference(fetch.consumer.as_ref())?;
-    let room = id.require_readable_room(step, &fetch.actor)?;
+    let mut room = id.require_readable_room(step, &fetch.actor)?;
+    let mut lost = Vec::new();
+    if let Some(results) = &fetch.results {
+        // A fetch that is refused must leave its results unapplied.
+        require_few_keys(step, fetch)?;
+        lost = apply_results(step, results)?;
+        room = rows::get(step.rows, &Key::Room(id.room)).expect("results remove no room");
+    }
+    Ok(CommandReply::Fetched(FetchReply { lost, ..hand_out_jobs(step, id, room, fetch)? }))
+}
+
+fn require_few_keys(step: &Step<'_>, fetch: &ConsumerFetch) -> Result<(), Reject> {
+    let count = fetch.keys.as_ref().map_or(0, |keys| keys.hashes.len());
+    require_at_most(count, if step.has_jobs_level() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX }, "keys")
+}
+
+fn hand_out_jobs(
+    step: &mut Step<'_>,
+    id: ConsumerId,
+    room: RoomRow,
+    fetch: &ConsumerFetch,
+) -> Result<FetchReply, Reject> {
     let mut cursor = Cursor { fetch_id: fetch.fetch_id, ..Cursor::for_step(id.require_row(step.rows)?, step) };
     cursor.is_confirmed = fetch.confirmed;
     cursor.worker_id = fetch.worker_id.filter(|_| names::are_unique(step));
+    cursor.free_handlers = lease::count_for_free_handlers(fetch.count_max, fetch.prefetch);
     if cursor.row.paused {
-        return Ok(CommandReply::Fetched(FetchReply { until_ms: cursor.lease_end_ms(), ..FetchReply::default() }));
+        return Ok(FetchReply { until_ms: cursor.lease_end_ms(), ..FetchReply::default() });
     }
+    require_few_keys(step, fetch)?;
     let keys = fetch.keys.clone().unwrap_or_default();
-    require_at_most(
-        keys.hashes.len(),
-        if step.has_jobs_level() { KEYS_AHEAD_MAX } else { BATCH_MESSAGES_MAX },
-        "keys",
-    )?;
 
     let before = cursor.clone();
     if step.has_jobs_level() {
@@ -365,7 +384,7 @@ pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<C
             lease::begin_lease(&mut cursor, fetch.count_max, fetch.prefetch).min(lease::share_left(&cursor));
         let count_max = rate::allowed_deliveries(&cursor.row, cursor.now).min(count_max.into());
         runs = waiting::hand_out_entries(step.rows, &id, &mut cursor, count_max, &room, &keys);
-        lease::record_lease(&mut cursor, &runs, fetch.count_max, fetch.prefetch);
+        lease::record_lease(&mut cursor, &runs);
         if cursor.row.rate.is_some() {
             let sequences = |run: &HandedOut| run.first_sequence..run.first_sequence + u64::from(run.count);
             let jobs = runs.iter().map(|run| backlog::count_jobs_in(step.rows, (id.room, &room), sequences(run))).sum();
@@ -378,15 +397,21 @@ pub(crate) fn fetch_jobs(step: &mut Step<'_>, fetch: &ConsumerFetch) -> Result<C
     if cursor != before || cursor.row.is_indexed {
         update_room(step, (id.room, &room), |step, room| save_consumer(step, &id, cursor, room, true));
     }
-    Ok(CommandReply::Fetched(reply))
+    Ok(reply)
 }
 
 pub(crate) fn settle_jobs(step: &mut Step<'_>, ack: &ConsumerAck) -> Result<CommandReply, Reject> {
+    let lost = apply_results(step, ack)?;
+    Ok(if lost.is_empty() { done() } else { CommandReply::Settled(AckResponse { lost, ..AckResponse::default() }) })
+}
+
+/// Settles jobs, and returns the entries whose deliveries were over.
+fn apply_results(step: &mut Step<'_>, ack: &ConsumerAck) -> Result<Vec<SequenceRange>, Reject> {
     require_at_most(ack.settlements.len(), BATCH_MESSAGES_MAX, "settlements")?;
     if recovery::was_restored_since(&step.group, ack.history) && !mutants::is(mutants::LOST_JOB_ACKNOWLEDGED) {
         // After a restore, the sequences may name other messages. Jobs that survived the restore are delivered again.
         let has_lease_ids = step.group.feature_level >= LEASES_LEVEL;
-        return Ok(settled_reply(if has_lease_ids { lease::ranges_with_lease(&ack.settlements) } else { Vec::new() }));
+        return Ok(if has_lease_ids { lease::ranges_with_lease(&ack.settlements) } else { Vec::new() });
     }
     let id = ConsumerId::from_reference(ack.consumer.as_ref())?;
     let row = id.require_row(step.rows)?;
@@ -436,12 +461,7 @@ pub(crate) fn settle_jobs(step: &mut Step<'_>, ack: &ConsumerAck) -> Result<Comm
         }
         save_and_schedule_retention(step, &id, cursor, room, finished);
     });
-    Ok(settled_reply(checked.lost))
-}
-
-/// Builds the reply to a command that settles jobs. `lost` are the entries whose deliveries were over.
-fn settled_reply(lost: Vec<SequenceRange>) -> CommandReply {
-    if lost.is_empty() { done() } else { CommandReply::Settled(AckResponse { lost, ..AckResponse::default() }) }
+    Ok(checked.lost)
 }
 
 /// Returns the range of sequences to which a settlement (a worker's acknowledgement, retry request or the like)

@@ -3,9 +3,11 @@
 use unibus_machine::Entry;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
-use unibus_proto::log::{ConsumerAck, ConsumerFetch, ConsumerRemove, Proposal, Tick};
+use unibus_proto::log::{
+    ConsumerAck, ConsumerFetch, ConsumerPut, ConsumerRemove, EntryKeys, FetchReply, Proposal, Tick,
+};
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{ConsumerSettings, Settlement};
+use unibus_proto::v1::{ConsumerSettings, Rate, SequenceRange, Settlement};
 
 use crate::common::{Log, Person, SHARD};
 use crate::consumers::{ROOM, consumer, put, which};
@@ -158,4 +160,89 @@ fn a_job_that_kills_its_worker_buries_no_prefetched_neighbour() {
         assert_eq!(done, (1..=20).filter(|job| *job != poison).collect::<Vec<_>>());
         assert_eq!(consumer(&log).dead_sequences, [poison]);
     }
+}
+
+#[test]
+fn a_finished_job_on_its_last_delivery_is_not_buried_by_the_crash_of_a_later_one() {
+    let mut log = room_with_jobs(2, 2);
+    let (id, _) = lease(&mut log, "work", 1, 0);
+    report(&mut log, "work", id, (1, 1), Outcome::Nak);
+    log.at_ms += WAIT_MS;
+    assert_eq!(lease(&mut log, "work", 2, 1).1, [(1, 2), (2, 1)]);
+
+    log.at_ms += WAIT_MS;
+    assert_eq!(lease(&mut log, "work", 2, 1).1, [(1, 2)]);
+    assert_eq!(consumer(&log).dead, 0);
+}
+
+#[test]
+fn a_prefetched_delivery_counts_once_its_handler_is_known_to_have_begun() {
+    let mut log = room_with_jobs(3, 5);
+    let (id, _) = lease(&mut log, "work", 3, 2);
+    assert_eq!(report(&mut log, "work", id, (1, 3), Outcome::InProgress), NONE);
+    assert_eq!(report(&mut log, "work", id, (2, 1), Outcome::Begun), NONE);
+
+    log.at_ms += WAIT_MS;
+    assert_eq!(lease(&mut log, "work", 3, 0).1, [(1, 1), (2, 2), (3, 1)]);
+}
+
+#[test]
+fn a_consumer_with_one_delivery_or_a_rate_grants_no_prefetch() {
+    assert_eq!(lease(&mut room_with_jobs(9, 1), "work", 9, 7).1, [(1, 1), (2, 1)]);
+
+    let mut log = room_with_jobs(9, 5);
+    let rate = Some(Rate { count: 1_000, period_ms: 1_000 });
+    log.answer(Command::ConsumerPut(ConsumerPut { consumer: which("alice", "work"), rate, ..Default::default() }));
+    assert_eq!(lease(&mut log, "work", 9, 7).1, [(1, 1), (2, 1)]);
+}
+
+/// Builds a fetch of two jobs that first acknowledges the jobs 1 and 2.
+fn fetch_after(lease_id: u64) -> ConsumerFetch {
+    let consumer = which("alice", "work");
+    let done = Settlement { first_sequence: 1, count: 2, outcome: Outcome::Ack.into(), lease_id, ..Default::default() };
+    let results = ConsumerAck { consumer: consumer.clone(), settlements: vec![done], ..Default::default() };
+    ConsumerFetch { consumer, count_max: 2, fetch_id: 7, results: Some(Box::new(results)), ..Default::default() }
+}
+
+fn fetched(log: &mut Log, fetch: ConsumerFetch) -> FetchReply {
+    let Reply::Fetched(fetched) = log.answer(Command::ConsumerFetch(fetch)) else { panic!("not fetched") };
+    fetched
+}
+
+#[test]
+fn the_results_of_a_fetch_make_room_for_its_jobs_and_are_safe_to_repeat() {
+    let mut log = room_with_jobs(9, 5);
+    log.answer(put("alice", "work", ConsumerSettings { unacked_max: 2, ..Default::default() }));
+    let (id, _) = lease(&mut log, "work", 2, 0);
+
+    for _ in 0..2 {
+        let FetchReply { runs, lost, .. } = fetched(&mut log, fetch_after(id));
+        assert_eq!((runs[0].first_sequence, runs[0].count, runs[0].deliveries), (3, 2, 1));
+        assert_eq!(lost, []);
+        assert_eq!(consumer(&log).acked_to, 3);
+    }
+}
+
+#[test]
+fn a_fetch_names_the_results_that_come_too_late_even_while_its_consumer_is_paused() {
+    let mut log = room_with_jobs(2, 5);
+    let (frozen, _) = lease(&mut log, "work", 2, 0);
+    log.at_ms += WAIT_MS;
+    lease(&mut log, "work", 1, 0);
+    let pause = ConsumerPut { consumer: which("alice", "work"), paused: Some(true), ..Default::default() };
+    log.answer(Command::ConsumerPut(pause));
+
+    assert_eq!(fetched(&mut log, fetch_after(frozen)).lost, [SequenceRange { start: 1, end: 2 }]);
+    assert_eq!(consumer(&log).unacked, 1);
+}
+
+#[test]
+fn a_refused_fetch_applies_none_of_its_results() {
+    let mut log = room_with_jobs(2, 5);
+    let (id, _) = lease(&mut log, "work", 2, 0);
+    let keys = Some(EntryKeys { hashes: vec![1; 2_000], ..Default::default() });
+
+    let refused = log.answer(Command::ConsumerFetch(ConsumerFetch { keys, ..fetch_after(id) }));
+    assert!(matches!(refused, Reply::Rejected(_)), "{refused:?}");
+    assert_eq!(consumer(&log).unacked, 2);
 }

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
+use unibus_machine::level::FETCH_AHEAD_LEVEL;
 use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
@@ -358,6 +359,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Delivers a consumer's next messages to a worker. If there are none, waits up to the request's `wait_ms` for one.
+    /// A request that carries results never waits, because its worker needs to know that they are recorded.
     pub async fn fetch(&self, caller: &Caller, request: FetchRequest) -> Outcome<FetchResponse> {
         let FetchRequest {
             room, name, count_max, wait_ms, fetch_id, bytes_max, confirmed, prefetch, worker_id, ..
@@ -377,7 +379,16 @@ impl<E: Env> Service<E> {
             require_client_level(caller)?;
         }
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
-        if wait_ms == 0 {
+        let mut response = FetchResponse::default();
+        let mut results =
+            AckRequest { settlements: request.settlements, history: request.history, ..Default::default() };
+        let has_results = !results.settlements.is_empty();
+        if has_results && self.shards().feature_level() < FETCH_AHEAD_LEVEL {
+            // An older node would ignore results inside a fetch.
+            response.lost = self.propose_ack(&target, std::mem::take(&mut results)).await?.lost;
+        }
+        let mut results = (!results.settlements.is_empty()).then(|| Box::new(self.build_ack(&target, results)));
+        if wait_ms == 0 && !has_results {
             // A caller that does not wait gets everything committed before its request.
             self.shards().barrier(target.permit.shard).await?;
         }
@@ -386,8 +397,7 @@ impl<E: Env> Service<E> {
         let overflows = || replica.view(|machine| machine.consumer_overflows(permit.room, user, name));
         let mut looked_at = count_max as usize * if overflows() { 2 } else { 1 };
         let mut patience = Duration::ZERO;
-        let mut response = FetchResponse::default();
-        while self.wait_for_jobs(&target, (fetch_id, worker_id), ends, patience).await? {
+        while has_results || self.wait_for_jobs(&target, (fetch_id, worker_id), ends, patience).await? {
             self.reauthenticate_stream(caller).await?;
             let keys = self.read_next_ordering_keys(permit, (user, name), looked_at).await?;
             let takes_declined_from = replica.view(|machine| target.declined_jobs_start_sequence(machine));
@@ -401,17 +411,19 @@ impl<E: Env> Service<E> {
                 prefetch,
                 actor: target.actor.to_string(),
                 worker_id: Some(worker_id),
+                results: results.take(),
             };
-            let fetched = match self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await
-            {
+            let fetched = self.shards().propose_and_see(target.permit.shard, Command::ConsumerFetch(fetch)).await;
+            let mut fetched = match fetched {
                 Ok((_, Reply::Fetched(fetched))) => fetched,
                 Ok((_, other)) => return Err(unexpected_reply("consumer fetch", &other)),
                 Err(error) => return Err(self.explain_lost_room(&target, error).await),
             };
+            response.lost.append(&mut fetched.lost);
             let found = self.build_fetch_response(&target, fetched, bytes_max).await?;
-            if !found.deliveries.is_empty() {
+            if has_results || !found.deliveries.is_empty() {
                 self.counters().delivered(found.deliveries.len());
-                response = found;
+                response = FetchResponse { lost: response.lost, ..found };
                 break;
             }
             // All of those entries may have to wait for others with the same key.
@@ -432,23 +444,13 @@ impl<E: Env> Service<E> {
         self.propose_ack(&target, request).await
     }
 
-    async fn propose_ack(&self, target: &AuthorizedConsumer, request: AckRequest) -> Outcome<AckResponse> {
+    /// Builds the command that records a worker's results. It sets no jobs aside.
+    fn build_ack(&self, target: &AuthorizedConsumer, request: AckRequest) -> ConsumerAck {
         let AckRequest { mut settlements, reasons, fetch_id, history, skips, unreadable, long_delays, .. } = request;
         for settlement in &mut settlements {
             settlement.waits = true;
         }
-
-        let AuthorizedConsumer { permit, actor, user, name } = target;
-        let mut set_aside = Vec::new();
-        if unreadable && settlements.len() <= BATCH_MESSAGES_MAX {
-            // This node must know the membership and the sharing under which another node has delivered the jobs.
-            self.shards().barrier(permit.shard).await?;
-            let replica = self.shards().group(permit.shard)?;
-            let times =
-                replica.view(|machine| machine.times_to_set_aside(permit.room, (user, name), actor, &settlements));
-            set_aside = times.unwrap_or_default();
-        }
-        let ack = ConsumerAck {
+        ConsumerAck {
             consumer: target.to_consumer_ref(),
             settlements,
             reasons,
@@ -456,10 +458,24 @@ impl<E: Env> Service<E> {
             history,
             keeps_skipped: skips && self.must_keep_skipped_jobs(target, false),
             unreadable,
-            set_aside: set_aside.clone(),
+            set_aside: Vec::new(),
             member_since: target.member_since().filter(|_| unreadable).unwrap_or(0),
             long_delays,
-        };
+        }
+    }
+
+    async fn propose_ack(&self, target: &AuthorizedConsumer, request: AckRequest) -> Outcome<AckResponse> {
+        let AuthorizedConsumer { permit, actor, user, name } = target;
+        let mut ack = self.build_ack(target, request);
+        if ack.unreadable && ack.settlements.len() <= BATCH_MESSAGES_MAX {
+            // This node must know the membership and the sharing under which another node has delivered the jobs.
+            self.shards().barrier(permit.shard).await?;
+            let replica = self.shards().group(permit.shard)?;
+            let times =
+                replica.view(|machine| machine.times_to_set_aside(permit.room, (user, name), actor, &ack.settlements));
+            ack.set_aside = times.unwrap_or_default();
+        }
+        let set_aside = ack.set_aside.clone();
         match self.shards().propose(permit.shard, Command::ConsumerAck(ack)).await {
             Ok((_, Reply::Settled(settled))) => Ok(AckResponse { set_aside, ..settled }),
             Ok(_) => Ok(AckResponse { set_aside, lost: Vec::new() }),
@@ -565,6 +581,7 @@ impl<E: Env> Service<E> {
             missed: 0,
             lease_id,
             key_header,
+            lost: Vec::new(),
         })
     }
 
