@@ -27,7 +27,8 @@ use crate::rpc::verdict::VerdictWarnings;
 pub use crate::transport::saved::{SavedAnswers, SavedCluster};
 use crate::transport::warnings::Warnings;
 use crate::transport::{retries, trace};
-pub use crate::work::claims::Claim;
+pub use crate::work::queue::{HostEvent, HostedJobs};
+pub use crate::work::run::run_in_host;
 use crate::{
     Client, Error, ErrorCode, Job, JobError, Message, MessageId, Outbox, Publication, PublisherBuilder, PurgeBefore,
     Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
@@ -128,12 +129,18 @@ pub fn within_wait<F: Future>(client: &Client, wait: Duration, calls: F) -> impl
     retries::with_deadline(retries::deadline_for_wait(&client.core.platform, wait), calls)
 }
 
+/// Stands for a running handler.
+pub struct Claim;
+
 /// Like [`Worker::run`], for handlers that go on after their future is dropped. They keep their claim until they end.
-pub async fn run_with_claims<F>(worker: Worker, handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
+pub async fn run_with_claims<F>(
+    worker: Worker,
+    mut handler: impl FnMut(Job, &Arc<Claim>) -> F,
+) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
-    crate::work::run::run(worker, handler).await
+    worker.run(move |job| handler(job, &Arc::new(Claim))).await
 }
 
 /// Like [`Worker::until_empty`], but also ends if a pause or other workers hold jobs back. The caller reports those.

@@ -132,7 +132,7 @@ fn in_order_jobs_wait_for_a_retry_even_if_they_are_prefetched_or_go_to_another_w
             let fails = text(&job) == "create" && job.deliveries < 3;
             async move { if fails { Err(JobError::retry("not yet")) } else { Ok(()) } }
         };
-        let worker = || bus.worker("ops.jobs", "w").in_order().prefetch(8);
+        let worker = || bus.worker("ops.jobs", "w").in_order();
 
         worker().count(1).run(apply).await.unwrap();
         let (first, second) = tokio::join!(worker().until_empty().run(apply), worker().until_empty().run(apply));
@@ -189,7 +189,7 @@ fn a_dropped_worker_finishes_its_job_and_closing_waits_for_that() {
         let bus = connect(&node).await;
         let begun = SetOnce::new();
         let finish = Arc::new(SetOnce::<()>::new());
-        let run = bus.worker("ops.jobs", "w").prefetch(8).run(|_| {
+        let run = bus.worker("ops.jobs", "w").run(|_| {
             begun.set(()).expect("only one job begins");
             let finish = finish.clone();
             async move {
@@ -246,7 +246,7 @@ fn shutdown_finishes_the_running_job_and_returns_the_others_uncounted() {
         let bus = connect(&node).await;
         let begun = Arc::new(SetOnce::new());
         let shutdown = begun.clone();
-        let worker = bus.worker("ops.jobs", "w").prefetch(8).shutdown_on(async move { *shutdown.wait().await });
+        let worker = bus.worker("ops.jobs", "w").shutdown_on(async move { *shutdown.wait().await });
         let end = worker.run(|_| {
             begun.set(()).expect("only one job begins");
             async {

@@ -25,7 +25,7 @@ enum Scope {
 pub(super) struct Claims(Arc<Mutex<BTreeMap<(RoomId, Scope), bool>>>);
 
 /// Stands for a running handler. Until it is dropped, its worker starts no handler for the same job or key.
-pub struct Claim {
+pub(super) struct Claim {
     claims: Claims,
     place: (RoomId, Scope),
 }

@@ -11,12 +11,13 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::AckResponse;
 use unibus_proto::v1::settlement::Outcome;
+use unibus_proto::v1::{AckResponse, SequenceRange};
 
-use super::consumer::{FetchAnswer, HeldMessage, Report};
+use super::consumer::{FetchAnswer, FetchSize, HeldMessage, Report};
 use super::job::FailureAction;
-use super::source::JobSource;
+use super::rooms_consumer::is_consumer_gone;
+use super::source::{JobSource, LeasedMessages};
 use super::{FailedJob, JobError, JobOutcome, Notice};
 use crate::transport::platform::timeout;
 use crate::{Consumer, Error, Fetched, SharedPlatform, in_same_trace};
@@ -32,13 +33,13 @@ struct LeaseBatch {
     lease_id: u64,
     /// The header that holds the consumer's ordering key; empty if there is none.
     key_header: String,
+    /// True if the fetch has asked for more messages than handlers were free.
+    may_be_prefetched: bool,
     renewal_interval: Duration,
     /// The messages that are still held, each with the time until which its lease is extended.
     deadlines: Mutex<BTreeMap<Sequence, Duration>>,
     /// The messages that a renewal has found to be lost.
     lost: Mutex<BTreeSet<Sequence>>,
-    /// Dropping one of these senders tells a running handler that its message is lost.
-    loss_signals: Mutex<BTreeMap<Sequence, oneshot::Sender<()>>>,
     /// Locked while a renewal of the leases is in flight.
     renewing: tokio::sync::Mutex<()>,
     /// Dropping this sender ends the task that renews the leases.
@@ -56,7 +57,7 @@ pub(super) struct Lease {
 pub(super) fn begin_leases(
     source: &Arc<JobSource>,
     consumer: &Consumer,
-    FetchAnswer { messages: fetched, lease_id, key_header }: &FetchAnswer,
+    FetchAnswer { messages: fetched, lease_id, key_header, may_be_prefetched, .. }: &FetchAnswer,
 ) -> Vec<Lease> {
     let Some(Fetched { message: first, .. }) = fetched.first() else { return Vec::new() };
     let renewal_interval = consumer.renewal_interval();
@@ -71,9 +72,9 @@ pub(super) fn begin_leases(
         consumer: source.client().consumer(first.room_id, source.name.clone()).in_history(history),
         lease_id: *lease_id,
         key_header: key_header.clone(),
+        may_be_prefetched: *may_be_prefetched,
         renewal_interval,
         lost: Mutex::default(),
-        loss_signals: Mutex::default(),
         deadlines: Mutex::new(fetched.iter().map(|fetched| (fetched.message.sequence, deadline)).collect()),
         renewing: tokio::sync::Mutex::default(),
         _alive: alive,
@@ -110,16 +111,16 @@ async fn renew_leases(
         let held: Vec<_> = batch.deadlines.lock().iter().filter_map(held).collect();
         // If this call fails, the messages may be delivered again, and the next renewal says so.
         let Ok(answer) = batch.consumer.report(&held, &Report::of(Outcome::InProgress)).await else { continue };
-        for sequence in lost_among(&held, &answer) {
+        for sequence in lost_among(&held, &answer.lost) {
             batch.deadlines.lock().remove(&sequence);
             batch.lost.lock().insert(sequence);
-            batch.loss_signals.lock().remove(&sequence);
+            batch.source.lease_lost.notify_one();
         }
     }
 }
 
-fn lost_among(held: &[HeldMessage], answer: &AckResponse) -> Vec<Sequence> {
-    let is_lost = |sequence: &Sequence| answer.lost.iter().any(|range| (range.start..range.end).contains(&sequence.0));
+fn lost_among(held: &[HeldMessage], lost: &[SequenceRange]) -> Vec<Sequence> {
+    let is_lost = |sequence: &Sequence| lost.iter().any(|range| (range.start..range.end).contains(&sequence.0));
     held.iter().map(|message| message.sequence).filter(is_lost).collect()
 }
 
@@ -128,7 +129,7 @@ impl LeaseBatch {
     async fn report(&self, held: &[HeldMessage], report: Report) -> Result<AckResponse, Error> {
         let answer = self.source.retry_during_outage(|| self.consumer.report(held, &report)).await?;
         if report.is_from_handler() {
-            lost_among(held, &answer).into_iter().for_each(|sequence| self.warn_of_loss(sequence));
+            lost_among(held, &answer.lost).into_iter().for_each(|sequence| self.warn_of_loss(sequence));
         }
         Ok(answer)
     }
@@ -166,20 +167,26 @@ impl Lease {
         self.batch.lost.lock().contains(&self.sequence)
     }
 
-    /// Waits until a renewal finds that the lease is over, and warns of that.
-    pub(super) async fn wait_for_loss(&self) {
-        let (signal, lost) = oneshot::channel();
-        self.batch.loss_signals.lock().insert(self.sequence, signal);
-        if !self.is_lost() {
-            drop(lost.await);
-        }
+    pub(super) fn warn_of_loss(&self) {
         self.batch.warn_of_loss(self.sequence);
     }
 
-    /// Restarts the job timeout, so that it counts from now.
-    pub(super) fn restart_job_timeout(&self) {
-        let source = &self.batch.source;
-        self.batch.deadlines.lock().insert(self.sequence, source.platform().now().saturating_add(source.job_timeout));
+    /// Restarts the job timeout, so that it counts from `now`.
+    pub(super) fn restart_job_timeout(&self, now: Duration) {
+        self.batch.deadlines.lock().insert(self.sequence, now.saturating_add(self.batch.source.job_timeout));
+    }
+
+    /// Tells the consumer in the background that a handler has begun the job, if it may have been prefetched. Its delivery
+    /// then counts even if the worker dies.
+    pub(super) fn confirm_begin(&self) {
+        if !self.batch.may_be_prefetched {
+            return;
+        }
+        let consumer = self.batch.consumer.clone();
+        let held = [self.held_message()];
+        // If this call fails, the job may get one more delivery than its limit.
+        let confirm = async move { drop(consumer.report(&held, &Report::of(Outcome::Begun)).await) };
+        self.batch.source.platform().spawn(Box::pin(in_same_trace(confirm)));
     }
 
     /// Stops renewing the lease, and waits for a renewal that is in flight. If that renewal reached the nodes after the
@@ -264,9 +271,46 @@ pub(super) async fn defer_unreadable(leases: Vec<Lease>, delay: Duration) -> Res
 /// were lost.
 pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
     let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
-    let lost = lost_among(&held, &batch.report(&held, report_of(outcome)).await?);
+    let lost = lost_among(&held, &batch.report(&held, report_of(outcome)).await?.lost);
     count_outcomes(&batch.source, outcome, held.len() - lost.len());
     Ok(lost)
+}
+
+/// The outcome of a fetch that has acknowledged jobs.
+pub(super) struct Exchange {
+    /// The sequences of those jobs that were lost, or the error of the acknowledgement.
+    pub lost: Result<Vec<Sequence>, Error>,
+    pub fetched: Result<LeasedMessages, Error>,
+}
+
+/// Acknowledges up to 256 jobs of one consumer, and fetches its next messages in the same commit. Does not wait for
+/// messages.
+pub(super) async fn acknowledge_and_fetch(leases: Vec<Lease>, size: FetchSize) -> Exchange {
+    let (batch, held) = end_renewals(leases).await.expect("there are jobs to acknowledge");
+    let source = &batch.source;
+    let consumer = source.client().consumer(batch.room_id, source.name.clone());
+    let request = consumer.fetch_after(&held, batch.consumer.history_of(held[0].sequence), size);
+
+    let fetch = || consumer.fetch_with_request(request.clone(), Duration::ZERO);
+    let (lost, fetched) = match source.retry_during_outage(fetch).await {
+        Ok(answer) => {
+            let lost = lost_among(&held, &answer.lost);
+            lost.iter().for_each(|sequence| batch.warn_of_loss(*sequence));
+            (Ok(lost), Ok(source.lease(&consumer, answer)))
+        }
+        Err(error) if error.is_transient() => (Err(error.clone()), Err(error)),
+        // The fetch may have been refused together with its results. If its room is gone, the next fetch finds out
+        // whether the worker can go on.
+        Err(error) => {
+            let answer = batch.report(&held, Report::of(Outcome::Ack)).await;
+            let fetched = if is_consumer_gone(&error) { Ok(Vec::new()) } else { Err(error) };
+            (answer.map(|answer| lost_among(&held, &answer.lost)), fetched)
+        }
+    };
+    if let Ok(lost) = &lost {
+        count_outcomes(source, JobOutcome::Done, held.len() - lost.len());
+    }
+    Exchange { lost, fetched }
 }
 
 /// Reports the same outcome for messages of a consumer whose leases are not known.
@@ -293,7 +337,7 @@ pub(super) async fn report_detached(
     let mut held: Vec<_> = jobs.iter().map(|&(sequence, lease_id)| HeldMessage { sequence, lease_id }).collect();
     held.sort_by_key(|message| message.sequence);
     let report = outcome.map_or_else(|| Report::of(Outcome::InProgress), report_of);
-    let lost = lost_among(&held, &consumer.report(&held, &report).await?);
+    let lost = lost_among(&held, &consumer.report(&held, &report).await?.lost);
     if let Some(outcome) = outcome {
         count_outcomes(source, outcome, held.len() - lost.len());
     }

@@ -1,16 +1,16 @@
 //! Workers: programs that take jobs from a consumer. They get decrypted messages only, and a job stays with its worker
 //! while the worker is busy with it.
 //!
-//! [`Worker`] holds the settings. `run.rs` calls a handler for each job, and `jobs.rs` lets a program pull jobs
-//! instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and `lease.rs` renews and settles
-//! them. `unreadable.rs` gives back those that cannot be decrypted, `order.rs` decides when a job has its turn, and
-//! `claims.rs` keeps it apart from earlier handlers. `content.rs` has the rules for files, and `running.rs` lets a closing bus wait
-//! for its workers. `job.rs` and `notice.rs` have the types that a program sees.
+//! [`Worker`] holds the settings. `run.rs` keeps the `queue.rs` of its handlers filled as far as `pace.rs` allows, and
+//! `jobs.rs` lets a program pull jobs instead. Both get their jobs from `source.rs`, which fetches and decrypts them, and
+//! `lease.rs` renews and settles them. `unreadable.rs` gives back those that cannot be decrypted, `order.rs` decides when
+//! a job has its turn, and `claims.rs` keeps it apart from earlier handlers. `content.rs` has the rules for files, and
+//! `running.rs` lets a closing bus wait for its workers. `job.rs` and `notice.rs` have the types that a program sees.
 //!
 //! `consumers.rs` creates consumers, and `dead.rs` reads dead letters. Below all this, `consumer/` has the calls for
 //! one room, and `rooms_consumer/` fetches from the rooms of a filter.
 
-pub(crate) mod claims;
+mod claims;
 pub(crate) mod consumer;
 mod consumers;
 mod content;
@@ -20,6 +20,8 @@ mod jobs;
 mod lease;
 mod notice;
 mod order;
+mod pace;
+pub(crate) mod queue;
 pub(crate) mod rooms_consumer;
 pub(crate) mod run;
 mod running;
@@ -99,7 +101,7 @@ impl Unibus {
             room_id: None,
             job_timeout: JOB_TIMEOUT,
             parallel: 1,
-            prefetch: 0,
+            prefetch: usize::MAX,
             in_order: false,
             count: u64::MAX,
             until_empty: false,
@@ -155,13 +157,13 @@ impl Worker {
         Self { parallel: handlers.max(1), ..self }
     }
 
-    /// Sets how many jobs are fetched in addition to those for the free handlers. Jobs are then also acknowledged in
-    /// batches, which speeds up short jobs. The default is 0. A worker that falls behind gives the waiting jobs back
-    /// and fetches fewer.
+    /// Limits the number of jobs that are fetched in addition to those for the free handlers. By default, a worker
+    /// fetches as many ahead as it finishes in about 100 ms. With 0, a crash repeats only the jobs that were running or
+    /// being acknowledged.
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
-    /// let worker = bus.worker("ops.log", "indexer").prefetch(100);
+    /// let worker = bus.worker("ops.log", "indexer").prefetch(0);
     /// # }
     /// ```
     pub fn prefetch(self, jobs: usize) -> Self {
@@ -174,7 +176,7 @@ impl Worker {
     ///
     /// ```no_run
     /// # fn tour(bus: unibus_client::Unibus) {
-    /// let worker = bus.worker("ops.alerts", "pager").in_order().prefetch(32);
+    /// let worker = bus.worker("ops.alerts", "pager").in_order();
     /// # }
     /// ```
     pub fn in_order(self) -> Self {
@@ -312,6 +314,9 @@ impl Worker {
     /// [`JobError`] describes what the nodes learn about a failure. If the job is [lost](Notice::Lost) to another
     /// worker, the handler's future is dropped.
     ///
+    /// While jobs are quick, the worker fetches them ahead and acknowledges them together. Do blocking work in
+    /// `spawn_blocking`, because a handler that blocks its thread can keep the worker from giving such jobs back.
+    ///
     /// An error of the cluster or of the key store is returned after the running handlers have finished. The error is
     /// `CONSUMER_NOT_FOUND` if the consumer is removed.
     ///
@@ -327,11 +332,11 @@ impl Worker {
     /// bus.worker("ops.>", "w").run(handler).await?;
     /// # Ok(()) }
     /// ```
-    pub async fn run<F>(self, mut handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
+    pub async fn run<F>(self, handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
     where
         F: Future<Output = Result<(), JobError>> + Send + 'static,
     {
-        run::run(self, move |job, _| handler(job)).await
+        run::run(self, handler).await
     }
 
     /// Returns a handle with which the program pulls and settles jobs itself. Settings for `run` do not apply, except

@@ -38,9 +38,14 @@ pub(super) enum Turn {
 }
 
 impl JobOrder {
-    /// Returns whether a job is known to be the next one in order, and uses that permission up.
-    pub(super) fn take_turn(&mut self, room: RoomId, job: Sequence) -> bool {
-        self.next.take() == Some((room, job))
+    /// Returns whether a job is known to be the next one in order.
+    pub(super) fn has_turn(&self, room: RoomId, job: Sequence) -> bool {
+        self.next == Some((room, job))
+    }
+
+    /// Records that the job which had its turn has left the queue.
+    pub(super) fn use_turn(&mut self) {
+        self.next = None;
     }
 
     /// Records that a job has succeeded. The job that directly follows it in the same fetch may begin at once, so that
@@ -83,22 +88,23 @@ mod tests {
         let mut order = JobOrder::default();
         for pause in [10, 20, 40, 80, 160, 320, 640, 1_000, 1_000].map(Duration::from_millis) {
             assert_eq!(order.decide_turn(ROOM, Sequence(9), 1), Turn::After(pause));
-            assert!(!order.take_turn(ROOM, Sequence(9)));
+            assert!(!order.has_turn(ROOM, Sequence(9)));
             assert_eq!(order.decide_turn(RoomId([8; 16]), Sequence(3), 3), Turn::Now);
         }
         assert_eq!(order.decide_turn(ROOM, Sequence(9), 9), Turn::Now);
-        assert!(order.take_turn(ROOM, Sequence(9)));
+        assert!(order.has_turn(ROOM, Sequence(9)));
     }
 
     #[test]
     fn only_a_success_in_the_same_fetch_lets_the_next_job_begin_without_asking() {
         let mut order = JobOrder::default();
         order.record_success(ROOM, Sequence(1));
-        assert!(order.take_turn(ROOM, Sequence(2)));
-        assert!(!order.take_turn(ROOM, Sequence(3)), "job 2 has not succeeded");
+        assert!(order.has_turn(ROOM, Sequence(2)));
+        order.use_turn();
+        assert!(!order.has_turn(ROOM, Sequence(3)), "job 2 has not succeeded");
 
         order.record_success(ROOM, Sequence(3));
         order.begin_fetch();
-        assert!(!order.take_turn(ROOM, Sequence(4)));
+        assert!(!order.has_turn(ROOM, Sequence(4)));
     }
 }

@@ -60,6 +60,21 @@ impl RoomsConsumer {
         Ok(found.map(|(consumer, answer)| (consumer, answer.messages)))
     }
 
+    /// Takes the next turn for `room` and returns true, unless another room with work comes first. The nodes are asked to
+    /// leave out the rooms in `parked`.
+    pub(crate) async fn take_turn(&mut self, room: RoomId, parked: &[RoomId]) -> Result<bool, Error> {
+        let rooms = self.reported_rooms.get_or_insert_default();
+        if rooms.is_empty() {
+            // No worker is named, because the results that it has yet to report may fill its share of `room`.
+            rooms.extend(self.client.find_work(&self.filter, &self.name, parked, 0, Duration::ZERO).await?);
+        }
+        let has_turn = rooms.front().is_none_or(|next| *next == room);
+        if has_turn {
+            rooms.pop_front();
+        }
+        Ok(has_turn)
+    }
+
     /// Like [`fetch`](Self::fetch), but asks the nodes to leave out the rooms in `parked`.
     pub(crate) async fn fetch_except(
         &mut self,

@@ -1,15 +1,14 @@
-//! The loop that calls a handler for each job.
+//! The loop of a worker: it fills the [queue](super::queue), and reports the results of its jobs.
 //!
-//! A job goes from the queue to a handler, and from there to a call that settles it. The next fetch begins when the
-//! queue is empty and fewer jobs are unsettled than handlers may run. The consumer keeps the order of keys, and a
-//! [`Claim`] covers the handlers that outlive their delivery. A job that is a file takes a handler's place while it loads.
+//! The next fetch begins when the queue is empty and a handler is free, and carries the results of the jobs that have
+//! succeeded. One fetch is in flight at a time, so a worker holds one batch beside its running jobs.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::future::{pending, ready};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture, select};
+use futures::future::{AbortHandle, BoxFuture, OptionFuture, abortable, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
@@ -17,13 +16,13 @@ use tokio::task::unconstrained;
 use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
+use unibus_proto::position::Sequence;
 use unibus_proto::v1::Consumer;
 
-use super::claims::{Claim, Claims};
 use super::consumer::FetchSize;
-use super::job::FailureAction;
-use super::lease::{self, Lease};
-use super::order::{JobOrder, Turn};
+use super::lease::{self, Exchange, Lease};
+use super::order::Turn;
+use super::queue::{Chore, HostEvent, HostedJobs, NEVER};
 use super::running::Registration;
 use super::source::{Delivery, FETCH_WAIT, JobSource, LeasedMessages};
 use super::{Job, JobError, JobOutcome, Notice, Worker, WorkerEnd, WorkerEvent};
@@ -33,65 +32,62 @@ use crate::transport::platform::timeout;
 use crate::transport::trace;
 use crate::{Error, Received, in_same_trace};
 
-/// Maximum time for which a finished job waits, so that it can be acknowledged together with others. A few Raft commits
-/// take about this long.
-const ACK_DELAY: Duration = Duration::from_millis(50);
-/// Maximum time for which prefetched jobs wait for a handler. They are then released, because other workers may be
-/// idle.
-const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A worker that finishes a batch within this time doubles its prefetch. A slower one halves it.
-const FAST_BATCH_TIME: Duration = Duration::from_millis(200);
 /// Delay before a job is delivered again that had to wait for an earlier handler of the same job or key.
 const BLOCKED_JOB_DELAY: Duration = Duration::from_secs(1);
 
 /// The result of a background operation that the worker's loop has started.
 enum Completion {
+    /// A fetch that carried the results of these jobs has ended, after this time.
+    Exchanged(JobPlaces, Duration, Box<Exchange>),
     Opened(Result<Vec<Delivery>, Error>),
-    /// The download of a job's file has ended.
-    Loaded(Box<Job>, Lease, Result<(), JobError>),
-    Handled(Lease, Result<(), JobError>),
-    /// A handler was cancelled, because its job no longer belongs to this worker.
-    Lost,
-    /// A call that settles jobs has ended: the number of those jobs, and the events to report or the error.
-    Settled(usize, Result<Vec<WorkerEvent>, Error>),
+    /// The download of a job's file has ended, after this time.
+    Downloaded(Box<Job>, Lease, Duration, Result<(), JobError>),
+    /// The handler with this ticket has ended or was cancelled.
+    HandlerEnded(u64),
+    /// A call that acknowledges these jobs has ended. Its answer lists those that were lost.
+    Acknowledged(JobPlaces, Result<Vec<Sequence>, Error>),
+    /// A call that gives this number of jobs back has ended. If it was a failure that counts, it has an event.
+    Returned(usize, Result<Option<Box<WorkerEvent>>, Error>),
     /// The messages of a cancelled fetch have gone back to the consumer.
     CancelledFetchReleased,
     /// The room's consumers were listed, so that an in-order worker can check whether its first queued job may begin.
     TurnChecked(Result<Option<Consumer>, Error>),
 }
 
+/// The rooms and sequences of jobs.
+type JobPlaces = Vec<(RoomId, Sequence)>;
+
+fn places_of(leases: &[Lease]) -> JobPlaces {
+    leases.iter().map(|lease| (lease.room_id(), lease.sequence)).collect()
+}
+
 struct WorkerLoop {
     settings: Worker,
     source: Arc<JobSource>,
     registration: Registration,
+    jobs: HostedJobs,
+    notify_host: Box<dyn Fn(HostEvent) + Send>,
+    /// The handlers that this loop runs itself, by their tickets.
+    handlers: BTreeMap<u64, AbortHandle>,
     /// The fetch that waits for messages. Shutdown cancels it and releases its messages, but lets all `steps` finish.
     fetch: Option<BoxFuture<'static, Result<LeasedMessages, Error>>>,
     steps: FuturesUnordered<BoxFuture<'static, Completion>>,
-    is_decrypting: bool,
-    order: JobOrder,
-    claims: Claims,
+    /// The only timer of the loop, which ends at `timer_at`. It is replaced only by an earlier one, and not for each job.
+    timer: BoxFuture<'static, ()>,
+    timer_at: Duration,
+    /// True while a fetch with results is in flight, or a batch is being decrypted.
+    is_refilling: bool,
     /// The rooms whose consumer's limit of unacknowledged jobs was compared with the number of handlers.
     checked_rooms: BTreeSet<RoomId>,
     /// True while a worker with `in_order` asks the consumer whether a job has its turn.
     awaits_turn: bool,
-    /// Deliveries that wait for a free handler. Their jobs are released at `release_at`.
-    queue: VecDeque<Delivery>,
-    release_at: Option<Duration>,
-    /// A job whose file has just been loaded, and which gets the next handler.
-    loaded: Option<(Job, Lease)>,
-    /// Number of running handlers and downloads.
-    running_handlers: usize,
-    /// Finished jobs that wait to be acknowledged, which happens at `ack_at` at the latest.
-    awaiting_ack: Vec<Lease>,
-    ack_at: Option<Duration>,
     /// Number of jobs that are queued, running, done, or being settled.
     unsettled_jobs: usize,
+    /// Number of jobs whose failure or release is being reported. Each counts as a busy handler, so that the next fetch
+    /// does not overtake it.
+    returning_jobs: usize,
     /// Number of deliveries that are left until the worker ends.
     deliveries_left: u64,
-    /// Number of jobs that the next fetch asks for beyond those for the free handlers. It grows if the worker finished
-    /// the last batch quickly, and shrinks otherwise.
-    prefetch: usize,
-    fetched_at: Option<Duration>,
     /// Number of unreadable messages in a row. A fetch asks for at least as many, in order to get past them in a few
     /// rounds.
     unreadable_in_a_row: usize,
@@ -112,21 +108,54 @@ struct WorkerLoop {
     error: Option<Error>,
 }
 
-/// Runs a worker to its end. A job's claim lasts as long as the handler's future, or any clone that the handler keeps.
-pub(crate) async fn run<F>(settings: Worker, handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
+/// Runs a worker to its end, and calls `handler` for each job.
+pub(super) async fn run<F>(settings: Worker, mut handler: impl FnMut(Job) -> F) -> Result<WorkerEnd, Error>
 where
     F: Future<Output = Result<(), JobError>> + Send + 'static,
 {
-    let mut guard = FinishOnDrop::new(WorkerLoop::new(settings)?);
-    let (worker, _) = guard.0.as_mut().expect("a new guard has its worker");
-    let ended = worker.run_to_end(handler).await;
-    if let Err(error) = &ended
-        && worker.registration.is_stopped()
-    {
-        worker.registration.fail(error.clone());
+    let start_handlers = |worker: &mut WorkerLoop| {
+        while let Some((ticket, job)) = worker.jobs.begin() {
+            let traceparent = job.message.traceparent().map(Arc::from);
+            worker.start_handler(ticket, trace::continue_in_handler(traceparent, catch_panics(|| handler(job))));
+        }
+    };
+    FinishOnDrop::new(WorkerLoop::new(settings, Box::new(drop))?).run(start_handlers).await
+}
+
+/// The future of a running worker.
+type WorkerFuture = BoxFuture<'static, Result<WorkerEnd, Error>>;
+
+/// Like [`Worker::run`], for a program that runs the handlers itself. It takes the jobs from the returned handle, without
+/// waking the worker for each. `notify` is called from the returned future.
+///
+/// If the future is dropped, the worker shuts down in the background, and waits until the running jobs are finished.
+pub fn run_in_host(
+    worker: Worker,
+    notify: impl Fn(HostEvent) + Send + 'static,
+) -> Result<(HostedJobs, WorkerFuture), Error> {
+    let worker = WorkerLoop::new(worker, Box::new(notify))?;
+    let jobs = worker.jobs.clone();
+    Ok((jobs, FinishOnDrop::new(worker).run(|_: &mut WorkerLoop| {}).boxed()))
+}
+
+/// Finishes a ticket when it is dropped together with its handler's future.
+struct HandlerGuard {
+    jobs: HostedJobs,
+    ticket: u64,
+    result: Option<Result<(), JobError>>,
+}
+
+impl HandlerGuard {
+    fn finish(mut self, result: Result<(), JobError>) {
+        self.result = Some(result);
     }
-    guard.0 = None;
-    ended
+}
+
+impl Drop for HandlerGuard {
+    fn drop(&mut self) {
+        let result = self.result.take().unwrap_or_else(|| Err(JobError::retry("the handler was cancelled")));
+        self.jobs.finish(self.ticket, result);
+    }
 }
 
 /// Owns a running worker. If it is dropped, a task shuts the worker down and settles its running jobs.
@@ -141,12 +170,23 @@ impl FinishOnDrop {
         worker.source.platform().spawn(Box::pin(in_same_trace(async move {
             let Ok(mut worker) = dropped.await else { return };
             worker.begin_shutdown();
-            // No job begins during a shutdown, so this handler is never called.
-            if let Err(error) = worker.run_to_end(|_, _| ready(Err(JobError::shutdown()))).await {
+            if let Err(error) = worker.run_to_end(|_: &mut WorkerLoop| {}).await {
                 worker.registration.fail(error);
             }
         })));
         Self(Some((Box::new(worker), sender)))
+    }
+
+    async fn run(mut self, start_handlers: impl FnMut(&mut WorkerLoop)) -> Result<WorkerEnd, Error> {
+        let (worker, _) = self.0.as_mut().expect("a new guard has its worker");
+        let ended = worker.run_to_end(start_handlers).await;
+        if let Err(error) = &ended
+            && worker.registration.is_stopped()
+        {
+            worker.registration.fail(error.clone());
+        }
+        self.0 = None;
+        ended
     }
 }
 
@@ -160,35 +200,29 @@ impl Drop for FinishOnDrop {
 
 impl WorkerLoop {
     /// Cancel safe: another call continues where this one was dropped.
-    async fn run_to_end<F>(&mut self, mut handler: impl FnMut(Job, &Arc<Claim>) -> F) -> Result<WorkerEnd, Error>
-    where
-        F: Future<Output = Result<(), JobError>> + Send + 'static,
-    {
+    async fn run_to_end(&mut self, mut start_handlers: impl FnMut(&mut Self)) -> Result<WorkerEnd, Error> {
         loop {
             // No handler starts after the signal, even if a busy loop has used up its share of the scheduler.
             if !self.is_draining && unconstrained(&mut self.settings.shutdown).now_or_never().is_some() {
                 self.begin_shutdown();
             }
             self.report_notices();
-            self.release_queue_if_due();
-            while let Some((job, lease)) = self.next_job() {
-                let Some((claim, lease)) = self.claim_job(&job, lease) else { continue };
-                let traceparent = job.message.traceparent().map(Arc::from);
-                let work = trace::continue_in_handler(traceparent, catch_panics(|| handler(job, &claim)));
-                self.start_handler(work, claim, lease);
-            }
+            self.do_chores();
+            start_handlers(self);
+            self.announce_ready_jobs();
+            self.fetch_if_free();
             self.acknowledge_if_due();
             self.check_turn_if_needed();
-            self.fetch_if_free();
-            if self.fetch.is_none() && self.steps.is_empty() {
+            if self.unsettled_jobs == 0 && self.fetch.is_none() && self.steps.is_empty() {
                 return self.result();
             }
             self.registration.set_unsettled_jobs(self.unsettled_jobs);
+            self.set_timer();
             self.wait_for_completion().await;
         }
     }
 
-    fn new(mut settings: Worker) -> Result<Self, Error> {
+    fn new(mut settings: Worker, notify_host: Box<dyn Fn(HostEvent) + Send>) -> Result<Self, Error> {
         if settings.in_order {
             settings.parallel = 1;
         }
@@ -200,23 +234,19 @@ impl WorkerLoop {
         Ok(Self {
             source,
             registration,
+            jobs: HostedJobs::new(&settings),
+            notify_host,
+            handlers: BTreeMap::new(),
             fetch: None,
             steps: FuturesUnordered::new(),
-            is_decrypting: false,
-            order: JobOrder::default(),
-            claims: Claims::default(),
+            timer: pending().boxed(),
+            timer_at: NEVER,
+            is_refilling: false,
             checked_rooms: BTreeSet::new(),
             awaits_turn: false,
-            queue: VecDeque::new(),
-            release_at: None,
-            loaded: None,
-            running_handlers: 0,
-            awaiting_ack: Vec::new(),
-            ack_at: None,
             unsettled_jobs: 0,
+            returning_jobs: 0,
             deliveries_left: settings.count,
-            prefetch: settings.prefetch,
-            fetched_at: None,
             unreadable_in_a_row: 0,
             jobs_wanted: 0,
             was_idle_at_last_fetch: false,
@@ -231,10 +261,6 @@ impl WorkerLoop {
 
     fn now(&self) -> Duration {
         self.source.platform().now()
-    }
-
-    fn is_due(&self, time: Option<Duration>) -> bool {
-        time.is_some_and(|time| time <= self.now())
     }
 
     fn has_run_out_of_jobs(&self) -> bool {
@@ -259,35 +285,77 @@ impl WorkerLoop {
         }
     }
 
-    /// Waits until a fetch, a background operation or a timer completes or the shutdown signal arrives, and handles
-    /// that.
+    fn announce_ready_jobs(&mut self) {
+        let is_due = self.jobs.lock().take_announcement();
+        if is_due {
+            (self.notify_host)(HostEvent::JobsReady);
+        }
+    }
+
+    fn set_timer(&mut self) {
+        let mut queue = self.jobs.lock();
+        let deadline = queue.next_deadline();
+        if deadline < self.timer_at {
+            self.timer = self.source.platform().sleep(deadline.saturating_sub(self.now()));
+            self.timer_at = deadline;
+        }
+        queue.wake_at = self.timer_at;
+    }
+
+    /// Waits until a fetch, a background operation or the timer completes, the queue needs the loop, or the shutdown
+    /// signal arrives, and handles that.
     #[compiled_once]
     async fn wait_for_completion(&mut self) {
-        let wake_at = self.release_at.into_iter().chain(self.ack_at).min();
-        let timer = wake_at.map(|time| self.source.platform().sleep(time.saturating_sub(self.now())));
         tokio::select! {
             biased;
-            Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => self.on_fetched(fetched),
-            Some(step) = self.steps.next() => match step {
-                Completion::Opened(deliveries) => self.on_decrypted(deliveries),
-                Completion::Loaded(job, lease, result) => self.on_loaded(*job, lease, result),
-                Completion::Handled(lease, result) => self.on_handled(lease, result),
-                Completion::Lost => {
-                    self.running_handlers -= 1;
-                    self.on_settled(1, Ok(Vec::new()));
-                }
-                Completion::Settled(count, events) => self.on_settled(count, events),
-                Completion::CancelledFetchReleased => {}
-                Completion::TurnChecked(consumer) => self.on_turn_checked(consumer),
-            },
+            Some(fetched) = OptionFuture::from(self.fetch.as_mut()) => {
+                self.fetch = None;
+                self.found_nothing = self.settings.until_empty && fetched.as_ref().is_ok_and(Vec::is_empty);
+                self.on_fetched(fetched);
+            }
+            Some(step) = self.steps.next() => self.on_completion(step),
+            () = self.source.lease_lost.notified() => self.jobs.lock().abandon_lost_jobs(),
+            () = self.jobs.changed() => {}
             () = &mut self.settings.shutdown, if !self.is_draining => self.begin_shutdown(),
-            Some(()) = OptionFuture::from(timer) => {}
+            () = &mut self.timer => {
+                self.timer = pending().boxed();
+                self.timer_at = NEVER;
+            }
+        }
+    }
+
+    fn on_completion(&mut self, completion: Completion) {
+        match completion {
+            Completion::Exchanged(places, took, exchange) => {
+                let Exchange { lost, fetched } = *exchange;
+                self.is_refilling = false;
+                self.jobs.lock().pace.record_round_trip(took);
+                self.on_acknowledged(places, lost);
+                self.on_fetched(fetched);
+            }
+            Completion::Opened(deliveries) => self.on_decrypted(deliveries),
+            Completion::Downloaded(job, lease, took, result) => {
+                let mut queue = self.jobs.lock();
+                queue.pace.record_download(took);
+                queue.end_download(*job, lease, result);
+            }
+            Completion::HandlerEnded(ticket) => drop(self.handlers.remove(&ticket)),
+            Completion::Acknowledged(places, lost) => self.on_acknowledged(places, lost),
+            Completion::Returned(count, event) => {
+                self.returning_jobs -= count;
+                if let Some(Some(event)) = self.on_settled(count, event) {
+                    (self.settings.on_event)(*event);
+                }
+            }
+            Completion::CancelledFetchReleased => {}
+            Completion::TurnChecked(consumer) => self.on_turn_checked(consumer),
         }
     }
 
     /// Begins the shutdown. From here on, a call fails if the cluster does not answer within the client's timeout.
     fn begin_shutdown(&mut self) {
         self.is_draining = true;
+        self.jobs.lock().stop();
         self.source.wait_out_outages(false);
         if self.fetch.take().is_some() {
             let released = self.source.clone().release_cancelled_fetch();
@@ -300,74 +368,138 @@ impl WorkerLoop {
         self.begin_shutdown();
     }
 
+    fn do_chores(&mut self) {
+        let chores = self.jobs.lock().take_chores(self.now());
+        // One call releases all jobs, so that no other worker gets the later ones first.
+        let mut released = Vec::new();
+        for chore in chores {
+            match chore {
+                Chore::ReportDeferred(message, refusal) => {
+                    self.deferred = Some((Received::clone(&message), refusal));
+                    (self.settings.on_event)(WorkerEvent::Deferred { message: *message, refusal });
+                }
+                Chore::Download(job, lease) => self.start_download(job, lease),
+                Chore::Fail(lease, error) => self.report_failure(lease, error),
+                Chore::Release(lease) => released.push(lease),
+                Chore::Defer(lease, notice) => {
+                    notice.into_iter().for_each(|notice| self.source.queue_notice(notice));
+                    self.give_back(vec![lease], JobOutcome::Defer(BLOCKED_JOB_DELAY));
+                }
+                Chore::ShutDown(lease) => {
+                    released.push(lease);
+                    self.begin_shutdown();
+                }
+                Chore::Cancel(ticket) => {
+                    self.handlers.get(&ticket).into_iter().for_each(AbortHandle::abort);
+                    (self.notify_host)(HostEvent::Abandoned(ticket));
+                }
+                Chore::Forget(lease) => {
+                    lease.warn_of_loss();
+                    self.report_notices();
+                    self.on_settled(1, Ok(()));
+                }
+            }
+        }
+        self.give_back(released, JobOutcome::Release);
+    }
+
     fn fetch_if_free(&mut self) {
-        let free = self.settings.parallel.saturating_sub(self.unsettled_jobs);
-        let is_busy = free == 0 || self.fetch.is_some() || self.is_decrypting || !self.queue.is_empty();
-        let is_over = self.is_draining || self.deliveries_left == 0 || self.has_run_out_of_jobs();
-        if is_busy || is_over || self.awaits_turn || (self.found_nothing && self.unsettled_jobs > 0) {
+        let is_busy = self.fetch.is_some() || self.is_refilling || self.awaits_turn;
+        if is_busy || self.is_draining || self.deliveries_left == 0 {
+            return;
+        }
+        let mut queue = self.jobs.lock();
+        let free = queue.idle_handlers().saturating_sub(self.returning_jobs);
+        if free == 0 || self.has_run_out_of_jobs() {
+            return;
+        }
+        // Only a result can make another job ready.
+        if self.found_nothing && self.unsettled_jobs > 0 && !queue.has_successes() {
             return;
         }
 
-        if let Some(fetched_at) = self.fetched_at.take() {
-            self.prefetch = match self.now() - fetched_at < FAST_BATCH_TIME {
-                true => self.settings.prefetch.min(self.prefetch.saturating_mul(2) | 1),
-                false => self.prefetch / 2,
-            };
-        }
-        self.jobs_wanted = free.saturating_add(self.prefetch);
+        self.jobs_wanted = free.saturating_add(queue.pace.next_prefetch());
+        queue.order.begin_fetch();
+        let successes = queue.take_successes();
+        drop(queue);
+
         let batch_size = self.jobs_wanted.max(self.unreadable_in_a_row).min(BATCH_MESSAGES_MAX);
         let count_max = self.deliveries_left.min(batch_size as u64) as u32;
         let prefetch = (count_max as usize).saturating_sub(free) as u32;
-        let batch_size = FetchSize { count_max, prefetch, worker_id: self.source.worker_id };
-        let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
+        let size = FetchSize { count_max, prefetch, worker_id: self.source.worker_id };
         self.was_idle_at_last_fetch = self.unsettled_jobs == 0;
         self.found_nothing = false;
-        self.order.begin_fetch();
+
+        let mut groups = lease::group_by_consumer(successes);
+        let Some(mut carried) = groups.pop() else { return self.start_fetch(size) };
+        groups.extend((carried.len() > BATCH_MESSAGES_MAX).then(|| carried.split_off(BATCH_MESSAGES_MAX)));
+        groups.into_iter().for_each(|leases| self.acknowledge(leases));
+        self.start_exchange(carried, size);
+    }
+
+    fn start_fetch(&mut self, size: FetchSize) {
+        let wait = if self.settings.until_empty { Duration::ZERO } else { FETCH_WAIT };
         let source = self.source.clone();
         let may_end = self.settings.until_empty && self.was_idle_at_last_fetch;
         self.fetch = Some(if may_end && !self.settings.leaves_undelivered {
             let unreadable = self.deferred.as_ref().map(|(message, refusal)| Error::unreadable(message, *refusal));
             let unreadable = unreadable.or_else(|| self.parked.as_ref().map(|(_, error)| error.clone()));
-            source.fetch_remaining(batch_size, unreadable).boxed()
+            source.fetch_remaining(size, unreadable).boxed()
         } else if may_end {
-            source.fetch_ready(batch_size, wait).boxed()
+            source.fetch_ready(size, wait).boxed()
         } else {
-            source.fetch(batch_size, wait).boxed()
+            source.fetch(size, wait).boxed()
         });
     }
 
+    /// Starts a fetch that acknowledges jobs of one room.
+    fn start_exchange(&mut self, leases: Vec<Lease>, size: FetchSize) {
+        self.is_refilling = true;
+        let places = places_of(&leases);
+        let source = self.source.clone();
+        let began = self.now();
+        self.steps.push(Box::pin(async move {
+            let exchange = source.acknowledge_and_fetch(leases, size).await;
+            Completion::Exchanged(places, source.platform().now() - began, Box::new(exchange))
+        }));
+    }
+
     fn on_fetched(&mut self, fetched: Result<LeasedMessages, Error>) {
-        self.fetch = None;
-        match fetched {
-            Err(error) => self.fail_and_shut_down(error),
-            Ok(sealed) if sealed.is_empty() => self.found_nothing = self.settings.until_empty,
-            Ok(sealed) => {
-                let room = sealed[0].1.room_id();
-                if self.settings.parallel > 1 && self.checked_rooms.insert(room) {
-                    self.source.warn_if_capped(room);
-                }
-                self.fetched_at = Some(self.now());
-                self.unreadable_in_a_row += sealed.len();
-                self.is_decrypting = true;
-                self.steps.push(self.source.clone().open(sealed).map(Completion::Opened).boxed());
-            }
+        let sealed = match fetched {
+            Ok(sealed) => sealed,
+            Err(error) => return self.fail_and_shut_down(error),
+        };
+        let Some((_, first)) = sealed.first() else { return };
+        if self.settings.parallel > 1 && self.checked_rooms.insert(first.room_id()) {
+            self.source.warn_if_capped(first.room_id());
         }
+
+        let bytes: usize = sealed.iter().map(|(fetched, _)| size_in_bytes(&fetched.message)).sum();
+        self.jobs.lock().pace.record_batch(bytes / sealed.len());
+        self.unreadable_in_a_row += sealed.len();
+        self.is_refilling = true;
+        self.steps.push(self.source.clone().open(sealed).map(Completion::Opened).boxed());
     }
 
     fn on_decrypted(&mut self, deliveries: Result<Vec<Delivery>, Error>) {
-        self.is_decrypting = false;
+        self.is_refilling = false;
         let deliveries = match deliveries {
             Ok(deliveries) => deliveries,
             Err(error) => return self.fail_and_shut_down(error),
         };
         self.deliveries_left = self.deliveries_left.saturating_sub(deliveries.len() as u64);
+
         let now = self.now();
+        let mut queue = self.jobs.lock();
         let mut surplus = Vec::new();
         for delivery in deliveries {
             let Delivery::Job(job, lease) = delivery else {
-                self.queue.push_back(delivery);
+                queue.push(delivery, now);
                 continue;
             };
+            let place = |message: &Received| (message.room_id, message.sequence);
+            self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
+            self.parked.take_if(|(subject, _)| *subject == job.message.subject);
             self.unreadable_in_a_row = 0;
             self.unsettled_jobs += 1;
             if self.jobs_wanted == 0 {
@@ -375,98 +507,31 @@ impl WorkerLoop {
                 continue;
             }
             self.jobs_wanted -= 1;
-            self.release_at = Some(now + lease.renewal_interval().min(QUEUE_WAIT_MAX));
-            self.queue.push_back(Delivery::Job(job, lease));
+            queue.push(Delivery::Job(job, lease), now);
         }
-        self.release_jobs(surplus);
+        drop(queue);
+        self.give_back(surplus, JobOutcome::Release);
     }
 
-    /// Takes the next job from the queue if a handler is free. Undecryptable messages ahead of that job are reported
-    /// first, so that the program sees all deliveries in order.
-    fn next_job(&mut self) -> Option<(Job, Lease)> {
-        if let Some(loaded) = self.loaded.take() {
-            return Some(loaded);
-        }
-        while self.running_handlers < self.settings.parallel {
-            if let Delivery::Job(_, lease) = self.queue.front()?
-                && self.settings.in_order
-                && !self.order.take_turn(lease.room_id(), lease.sequence)
-            {
-                return None;
-            }
-            let delivery = self.queue.pop_front()?;
-            if self.queue.is_empty() {
-                self.release_at = None;
-            }
-            match delivery {
-                Delivery::Job(job, lease) => {
-                    let place = |message: &Received| (message.room_id, message.sequence);
-                    self.deferred.take_if(|(deferred, _)| place(deferred) == place(&job.message));
-                    self.parked.take_if(|(subject, _)| *subject == job.message.subject);
-                    if !job.message.needs_loading(self.source.content_max) {
-                        return Some((job, lease));
-                    }
-                    self.start_loading(job, lease);
-                }
-                Delivery::Deferred(message, refusal) => {
-                    self.deferred = Some((message.clone(), refusal));
-                    (self.settings.on_event)(WorkerEvent::Deferred { message, refusal });
-                }
-            }
-        }
-        None
-    }
-
-    fn start_loading(&mut self, mut job: Job, lease: Lease) {
-        lease.restart_job_timeout();
-        self.running_handlers += 1;
+    fn start_download(&mut self, mut job: Box<Job>, lease: Lease) {
+        let began = self.now();
+        lease.restart_job_timeout(began);
         let source = self.source.clone();
         self.steps.push(Box::pin(async move {
             let loaded = timeout(source.platform(), source.job_timeout, source.load_file(&mut job)).await;
             let loaded = loaded.unwrap_or_else(|| Err(JobError::retry("the download of the file timed out")));
-            Completion::Loaded(Box::new(job), lease, loaded)
+            Completion::Downloaded(job, lease, source.platform().now() - began, loaded)
         }));
-    }
-
-    fn on_loaded(&mut self, job: Job, lease: Lease, result: Result<(), JobError>) {
-        if result.is_err() && !self.is_draining {
-            return self.on_handled(lease, result);
-        }
-        self.running_handlers -= 1;
-        self.loaded = Some((job, lease));
-    }
-
-    /// Claims a job for a handler. If the job is lost already or must wait for an earlier handler, it goes back instead.
-    fn claim_job(&mut self, job: &Job, lease: Lease) -> Option<(Arc<Claim>, Lease)> {
-        if lease.is_lost() {
-            self.release_jobs(vec![lease]);
-            return None;
-        }
-        let conflict = match self.claims.claim(&job.message, lease.key_header()) {
-            Ok(claim) => return Some((Arc::new(claim), lease)),
-            Err(conflict) => conflict,
-        };
-        if conflict.is_first {
-            self.source
-                .queue_notice(Notice::Blocked { subject: job.message.subject.clone(), sequence: lease.sequence });
-        }
-        self.deliveries_left = self.deliveries_left.saturating_add(1);
-        self.settle(vec![lease], JobOutcome::Defer(BLOCKED_JOB_DELAY));
-        None
-    }
-
-    fn queued_jobs(&self) -> usize {
-        self.queue.iter().filter(|delivery| matches!(delivery, Delivery::Job(..))).count()
     }
 
     /// In a worker with `in_order`, asks for the consumer's state if the first queued job has not begun although all
     /// earlier ones are settled.
     fn check_turn_if_needed(&mut self) {
-        let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
-        if !self.settings.in_order || self.awaits_turn || self.unsettled_jobs > self.queued_jobs() {
+        let queue = self.jobs.lock();
+        let Some(room) = queue.job_without_turn().map(Lease::room_id) else { return };
+        if self.awaits_turn || self.unsettled_jobs > queue.count_waiting_jobs() {
             return;
         }
-        let room = lease.room_id();
         let source = self.source.clone();
         self.awaits_turn = true;
         self.steps.push(Box::pin(async move {
@@ -483,18 +548,19 @@ impl WorkerLoop {
             Err(error) if self.source.can_continue_after(&error) => None,
             Err(error) => return self.fail_and_shut_down(error),
         };
-        let Some(Delivery::Job(_, lease)) = self.queue.front() else { return };
-        let room = lease.room_id();
+        let mut queue = self.jobs.lock();
+        let Some((room, first)) = queue.job_without_turn().map(|lease| (lease.room_id(), lease.sequence)) else {
+            return;
+        };
         // If the consumer is gone, the job waits, and its release reports that.
         let acked_to = consumer.map_or(0, |consumer| consumer.acked_to);
-        let Turn::After(pause) = self.order.decide_turn(room, lease.sequence, acked_to) else { return };
+        let Turn::After(pause) = queue.order.decide_turn(room, first, acked_to) else { return };
 
-        let leases = self.take_queued_jobs();
-        self.release_jobs(leases);
+        // Redeliveries come in order, so the next fetch, of one job, gets the first unfinished one as soon as that is due.
+        let leases = queue.take_waiting_jobs(0);
+        drop(queue);
+        self.give_back(leases, JobOutcome::Release);
         self.source.pause_room(room, pause);
-        // Redeliveries come in order, so a fetch of one job gets the first unfinished one as soon as that is due.
-        self.prefetch = 0;
-        self.fetched_at = None;
 
         // The key of an earlier job may never come.
         if let Some((message, refusal)) = &self.deferred
@@ -506,121 +572,85 @@ impl WorkerLoop {
         }
     }
 
-    fn start_handler(
-        &mut self,
-        work: BoxFuture<'static, Option<Result<(), JobError>>>,
-        claim: Arc<Claim>,
-        lease: Lease,
-    ) {
+    /// Runs a handler, whose output is `None` if it has panicked.
+    fn start_handler(&mut self, ticket: u64, work: BoxFuture<'static, Option<Result<(), JobError>>>) {
+        let guard = HandlerGuard { jobs: self.jobs.clone(), ticket, result: None };
+        // The text of a panic may quote the message.
         let work = work.map(move |result| {
-            drop(claim);
-            // The text of a panic may quote the message.
-            result.unwrap_or_else(|| Err(JobError::retry("the handler panicked")))
+            guard.finish(result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
         });
-        let platform = self.source.platform().clone();
         // A single handler gains nothing from a task of its own, and short jobs would pay for each thread switch.
         let work = if self.settings.parallel == 1 {
-            work.boxed()
+            work.left_future()
         } else {
-            let (task, result) = in_same_trace(work).remote_handle();
-            platform.spawn(task.boxed());
-            result.boxed()
+            let (task, ended) = in_same_trace(work).remote_handle();
+            self.source.platform().spawn(task.boxed());
+            ended.right_future()
         };
 
-        lease.restart_job_timeout();
-        self.running_handlers += 1;
-        let limit = self.settings.job_timeout;
-        self.steps.push(Box::pin(async move {
-            let result = tokio::select! {
-                biased;
-                result = timeout(&platform, limit, work) => result,
-                () = lease.wait_for_loss() => return Completion::Lost,
-            };
-            Completion::Handled(lease, result.unwrap_or_else(|| Err(JobError::retry("the handler timed out"))))
-        }));
+        let (work, handle) = abortable(work);
+        self.handlers.insert(ticket, handle);
+        self.steps.push(work.map(move |_| Completion::HandlerEnded(ticket)).boxed());
     }
 
-    fn on_handled(&mut self, lease: Lease, result: Result<(), JobError>) {
-        self.running_handlers -= 1;
-        match result {
-            Ok(()) => {
-                self.order.record_success(lease.room_id(), lease.sequence);
-                self.awaiting_ack.push(lease);
-                self.ack_at = self.ack_at.or(Some(self.now() + ACK_DELAY));
-            }
-            Err(error) if error.action == FailureAction::Shutdown => {
-                // One call releases this job and the queued ones, so that no other worker gets those first.
-                let mut leases = self.take_queued_jobs();
-                leases.push(lease);
-                self.release_jobs(leases);
-                self.begin_shutdown();
-            }
-            Err(error) => self.steps.push(Box::pin(async move {
-                let failed = lease.fail(error).await;
-                Completion::Settled(1, failed.map(|failed| failed.map(WorkerEvent::Failed).into_iter().collect()))
-            })),
-        }
-    }
-
+    /// Acknowledges the jobs that have succeeded with calls of their own, unless a fetch will soon carry their results.
     fn acknowledge_if_due(&mut self) {
-        let expects_more = self.settings.prefetch > 0 && self.running_handlers > 0;
-        if expects_more && !self.is_due(self.ack_at) {
+        let mut queue = self.jobs.lock();
+        let expects_fetch = !self.is_draining && (self.is_refilling || queue.has_busy_handlers());
+        if !queue.has_successes() || expects_fetch && !queue.is_ack_due(self.now()) {
             return;
         }
-        self.ack_at = None;
-        for leases in lease::group_by_consumer(std::mem::take(&mut self.awaiting_ack)) {
-            self.settle(leases, JobOutcome::Done);
-        }
+        let successes = queue.take_successes();
+        drop(queue);
+        lease::group_by_consumer(successes).into_iter().for_each(|leases| self.acknowledge(leases));
     }
 
-    fn release_queue_if_due(&mut self) {
-        if self.is_draining || self.is_due(self.release_at) {
-            let mut leases = self.take_queued_jobs();
-            leases.extend(self.loaded.take_if(|_| self.is_draining).map(|(_, lease)| lease));
-            self.release_jobs(leases);
-        }
+    /// Acknowledges jobs of one room.
+    fn acknowledge(&mut self, leases: Vec<Lease>) {
+        let places = places_of(&leases);
+        let acknowledged = lease::settle(leases, JobOutcome::Done);
+        self.steps.push(acknowledged.map(|lost| Completion::Acknowledged(places, lost)).boxed());
     }
 
-    fn take_queued_jobs(&mut self) -> Vec<Lease> {
-        self.release_at = None;
-        let mut leases = Vec::new();
-        for delivery in std::mem::take(&mut self.queue) {
-            match delivery {
-                Delivery::Job(_, lease) => leases.push(lease),
-                deferred => self.queue.push_back(deferred),
-            }
-        }
-        leases
-    }
-
-    fn release_jobs(&mut self, leases: Vec<Lease>) {
-        self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
-        for leases in lease::group_by_consumer(leases) {
-            self.settle(leases, JobOutcome::Release);
-        }
-    }
-
-    /// Settles jobs of one room. The program gets an event for each job that is acknowledged.
-    fn settle(&mut self, leases: Vec<Lease>, outcome: JobOutcome) {
-        let places: Vec<_> = leases.iter().map(|lease| (lease.room_id(), lease.sequence)).collect();
-        let settled = lease::settle(leases, outcome);
+    fn report_failure(&mut self, lease: Lease, error: JobError) {
+        self.returning_jobs += 1;
         self.steps.push(Box::pin(async move {
-            let events = settled.await.map(|lost| {
-                let acknowledged =
-                    places.iter().filter(|(_, sequence)| outcome == JobOutcome::Done && !lost.contains(sequence));
-                acknowledged.map(|&(room_id, sequence)| WorkerEvent::Acknowledged { room_id, sequence }).collect()
-            });
-            Completion::Settled(places.len(), events)
+            let failed = lease.fail(error).await;
+            Completion::Returned(1, failed.map(|failed| failed.map(WorkerEvent::Failed).map(Box::new)))
         }));
     }
 
-    fn on_settled(&mut self, count: usize, events: Result<Vec<WorkerEvent>, Error>) {
+    /// Gives back jobs that no handler has finished. Their deliveries do not count.
+    fn give_back(&mut self, leases: Vec<Lease>, outcome: JobOutcome) {
+        self.returning_jobs += leases.len();
+        self.deliveries_left = self.deliveries_left.saturating_add(leases.len() as u64);
+        for leases in lease::group_by_consumer(leases) {
+            let count = leases.len();
+            let settled = lease::settle(leases, outcome);
+            self.steps.push(settled.map(move |lost| Completion::Returned(count, lost.map(|_| None))).boxed());
+        }
+    }
+
+    fn on_acknowledged(&mut self, places: JobPlaces, lost: Result<Vec<Sequence>, Error>) {
+        let Some(lost) = self.on_settled(places.len(), lost) else { return };
+        for (room_id, sequence) in places.into_iter().filter(|(_, sequence)| !lost.contains(sequence)) {
+            (self.settings.on_event)(WorkerEvent::Acknowledged { room_id, sequence });
+        }
+    }
+
+    /// Records that a call has settled `count` jobs or has failed to, and returns its answer.
+    fn on_settled<T>(&mut self, count: usize, answer: Result<T, Error>) -> Option<T> {
         self.unsettled_jobs -= count;
         self.found_nothing = false;
-        match events {
-            Ok(events) => events.into_iter().for_each(&mut self.settings.on_event),
+        match answer {
+            Ok(answer) => return Some(answer),
             Err(error) if self.source.can_continue_after(&error) => {}
             Err(error) => self.fail_and_shut_down(error),
         }
+        None
     }
+}
+
+fn size_in_bytes(message: &Received) -> usize {
+    message.body.len() + message.headers.iter().map(|header| header.name.len() + header.value.len()).sum::<usize>()
 }

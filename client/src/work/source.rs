@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::{Mutex, Notify, OnceCell};
 use unibus_host::warning::WarningCode;
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::DEAD_MAX;
@@ -15,7 +15,7 @@ use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{self, settlement::Outcome};
 
 use super::consumer::{FetchAnswer, FetchSize, OpenFetch, Report};
-use super::lease::{self, Lease};
+use super::lease::{self, Exchange, Lease};
 use super::rooms_consumer::is_consumer_gone;
 use super::{ConsumerSetup, Job, JobError, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
 use crate::bus::parse_room_id;
@@ -35,6 +35,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum wait of one fetch for jobs that a limit of the consumer holds back. It is short because another worker may take
 /// the last of them.
 const HELD_BACK_FETCH_WAIT: Duration = Duration::from_secs(1);
+/// Maximum time for which results wait while the worker of a filter asks which room has the next turn. The answer may
+/// depend on a shard that is unavailable.
+const TURN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum interval between two warnings that a room has deleted unfinished jobs, which may happen every second.
 const MISSED_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of notices that wait for the program: twice the number of messages in a full fetch.
@@ -54,6 +57,8 @@ pub(super) struct JobSource {
     pub(super) worker_id: u64,
     pub(super) job_timeout: Duration,
     pub(super) content_max: u64,
+    /// Signals that a renewal has found a lease to be over.
+    pub(super) lease_lost: Notify,
     delivers_unloaded_files: bool,
     /// Number of handlers that may run at a time.
     parallel: usize,
@@ -132,6 +137,7 @@ impl JobSource {
             worker_id: u64::from_le_bytes(random(&client.core.platform)),
             job_timeout: worker.job_timeout,
             content_max: worker.content_max,
+            lease_lost: Notify::new(),
             delivers_unloaded_files: worker.delivers_unloaded_files,
             parallel: worker.parallel,
             leaves_undelivered: worker.leaves_undelivered,
@@ -274,6 +280,26 @@ impl JobSource {
         };
         let Some((consumer, fetched)) = self.retry_during_outage(fetch).await? else { return Ok(Vec::new()) };
         Ok(self.lease(&consumer, fetched))
+    }
+
+    /// Acknowledges 1 to 256 jobs of one room. If that room has the next turn, the same commit fetches its next messages.
+    pub(super) async fn acknowledge_and_fetch(&self, leases: Vec<Lease>, size: FetchSize) -> Exchange {
+        if self.take_turn(leases[0].room_id()).await {
+            return lease::acknowledge_and_fetch(leases, size).await;
+        }
+        Exchange { lost: lease::settle(leases, JobOutcome::Done).await, fetched: Ok(Vec::new()) }
+    }
+
+    /// Returns whether the next fetch may go to `room`.
+    async fn take_turn(&self, room: RoomId) -> bool {
+        let (mut excluded, _) = self.paused_rooms();
+        let ConsumerHandles::OfFilter(rooms) = &self.consumers else { return excluded.is_empty() };
+        excluded.extend(self.parked_room_ids());
+        if excluded.contains(&room) {
+            return false;
+        }
+        let mut rooms = rooms.lock().await;
+        matches!(timeout(self.platform(), TURN_TIMEOUT, rooms.take_turn(room, &excluded)).await, Some(Ok(true)))
     }
 
     /// Before the first fetch, creates the consumer if it is missing, and prepares the device to receive keys.

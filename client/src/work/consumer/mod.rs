@@ -63,6 +63,13 @@ pub(crate) struct FetchSize {
     pub worker_id: u64,
 }
 
+impl FetchSize {
+    fn request(self, fetch_id: u64) -> v1::FetchRequest {
+        let Self { count_max, prefetch, worker_id } = self;
+        v1::FetchRequest { fetch_id, count_max, prefetch, worker_id, ..v1::FetchRequest::default() }
+    }
+}
+
 impl From<u32> for FetchSize {
     fn from(count_max: u32) -> Self {
         Self { count_max, prefetch: 0, worker_id: 0 }
@@ -77,6 +84,10 @@ pub(crate) struct FetchAnswer {
     pub lease_id: u64,
     /// The header that holds the consumer's ordering key; empty if it has none, or if the node is too old to say.
     pub key_header: String,
+    /// True if the fetch has asked for more messages than handlers were free.
+    pub may_be_prefetched: bool,
+    /// The messages whose results the fetch has carried too late.
+    pub lost: Vec<v1::SequenceRange>,
 }
 
 impl FetchAnswer {
@@ -476,9 +487,13 @@ impl Consumer {
     }
 
     async fn fetch_with_id(&self, fetch_id: u64, size: FetchSize, wait: Duration) -> Result<FetchAnswer, Error> {
-        let FetchSize { count_max, prefetch, worker_id } = size;
-        let request = v1::FetchRequest { fetch_id, count_max, prefetch, worker_id, ..v1::FetchRequest::default() };
-        self.fetch_with_request(request, wait).await
+        self.fetch_with_request(size.request(fetch_id), wait).await
+    }
+
+    /// Builds a fetch that first acknowledges up to 256 messages, which were fetched in `history`. It is safe to repeat.
+    pub(crate) fn fetch_after(&self, done: &[HeldMessage], history: Option<u64>, size: FetchSize) -> v1::FetchRequest {
+        let settlements = settle::to_settlements(done, &Report::of(Outcome::Ack));
+        v1::FetchRequest { settlements, history, ..size.request(self.new_fetch_id()) }
     }
 
     /// Fetches on behalf of another program. If that program does not get the messages, a fetch with the same `key`
@@ -492,7 +507,11 @@ impl Consumer {
         .await
     }
 
-    async fn fetch_with_request(&self, mut request: v1::FetchRequest, wait: Duration) -> Result<FetchAnswer, Error> {
+    pub(crate) async fn fetch_with_request(
+        &self,
+        mut request: v1::FetchRequest,
+        wait: Duration,
+    ) -> Result<FetchAnswer, Error> {
         request.room = Some(self.room.wire());
         request.name = self.name.to_string();
         request.without_admin_rights = self.without_admin_rights;
@@ -520,8 +539,13 @@ impl Consumer {
             }
             let messages =
                 found.into_iter().zip(answer.deliveries).map(|(message, deliveries)| Fetched { message, deliveries });
-            let fetched =
-                FetchAnswer { messages: messages.collect(), lease_id: answer.lease_id, key_header: answer.key_header };
+            let fetched = FetchAnswer {
+                messages: messages.collect(),
+                lease_id: answer.lease_id,
+                key_header: answer.key_header,
+                may_be_prefetched: request.prefetch > 0,
+                lost: answer.lost,
+            };
             if answer.confirm {
                 // A confirmation without an answer may have counted, so the caller gets the messages in any case.
                 drop(self.report(&fetched.held_messages(), &Report::of(Outcome::InProgress)).await);

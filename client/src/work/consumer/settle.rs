@@ -165,7 +165,7 @@ impl Consumer {
 }
 
 /// Builds one settlement for each run of consecutive messages with the same lease.
-fn to_settlements(held: &[HeldMessage], report: &Report) -> Vec<Settlement> {
+pub(super) fn to_settlements(held: &[HeldMessage], report: &Report) -> Vec<Settlement> {
     let follows = |one: &HeldMessage, next: &HeldMessage| {
         one.sequence.0.checked_add(1) == Some(next.sequence.0) && one.lease_id == next.lease_id
     };
