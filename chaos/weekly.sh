@@ -24,6 +24,6 @@ run "$chaos" real fence --rounds 50
 run "$chaos" real abuse
 run "$chaos" real away --log-mib 2048 --disk-mib 12288
 run "$chaos" real away --replace --log-mib 2048 --disk-mib 12288
-run chaos/bench/figures/run nats plaintext encrypted nodes failover rooms backup gate
+run chaos/bench/figures/run latencies plaintext nodes failover rooms backup gate
 printf '\n%s failed\n' "$failed"
 [ "$failed" = 0 ]

@@ -2,7 +2,6 @@
 
 import json
 import os
-import resource
 import shutil
 import socket
 import statistics
@@ -19,47 +18,42 @@ sys.path.append(str(Path(__file__).resolve().parents[2] / "lib"))
 from dev_cluster import DevCluster
 
 BIN = Path(os.environ.get("BIN", Path(__file__).resolve().parents[3] / "target/release")).resolve()
-OLD_BIN = Path(os.environ["OLD_BIN"]).resolve() if os.environ.get("OLD_BIN") else None
 FULL = "--publishers 8 --in-flight 128 --for 6s"
 MIB = 1 << 20
 TICKS = os.sysconf("SC_CLK_TCK")
 # Seconds between runs, so that none pays for the one before: the kernel writes out, the nodes prepare files of their log.
 PAUSE = 3
-# Seconds between the turns of a comparison. They write little, and should be close in time.
-TURN_PAUSE = 0.3
-# This many messages keep the fastest publisher busy for over a second, so that its start counts little.
-MESSAGE_COUNT = 60_000
 
 
 class Cluster:
     """Three nodes of `unibus-node dev` in a directory of their own."""
 
-    def __init__(self, root: Path, programs: Path) -> None:
+    def __init__(self, root: Path) -> None:
         self.root = root
-        self.programs = programs
         self.env = os.environ | {"XDG_CONFIG_HOME": f"{root}/config", "XDG_DATA_HOME": f"{root}/data"}
         self.start()
 
     def start(self) -> float:
         """Starts the nodes, and returns the seconds until all of them were ready."""
         begun = time.monotonic()
-        self.dev = DevCluster(self.programs, self.root, self.env)
+        self.dev = DevCluster(BIN, self.root, self.env)
         return time.monotonic() - begun
 
     def close(self) -> None:
         self.dev.close()
 
-    def run(self, line: str, given: bytes = b"") -> bytes:
+    def run(self, line: str) -> bytes:
         """Runs one of the cluster's programs, and returns its output."""
         program, *arguments = line.split()
-        command = [str(self.programs / program), *arguments]
-        done = subprocess.run(command, env=self.env, input=given, capture_output=True, check=False)
+        command = [str(BIN / program), *arguments]
+        done = subprocess.run(command, env=self.env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
         if done.returncode:
             raise RuntimeError(f"{line}: {done.stderr.decode()}")
         return done.stdout
 
-    def bench(self, line: str, pause: float = PAUSE) -> Any:
-        rest(pause)
+    def bench(self, line: str) -> Any:
+        os.sync()
+        time.sleep(PAUSE)
         return json.loads(self.run(f"unibusctl bench {line} --json"))
 
     def new_room(self, options: str) -> str:
@@ -86,19 +80,14 @@ Load = Callable[[Cluster], list[float]]
 
 
 @contextmanager
-def new_cluster(programs: Path = BIN) -> Iterator[Cluster]:
+def new_cluster() -> Iterator[Cluster]:
     """Starts a cluster with the default options."""
     with (
         tempfile.TemporaryDirectory(prefix="unibus-figures-") as root,
-        closing(Cluster(Path(root), programs)) as cluster,
+        closing(Cluster(Path(root))) as cluster,
     ):
         time.sleep(PAUSE)
         yield cluster
-
-
-def rest(seconds: float) -> None:
-    os.sync()
-    time.sleep(seconds)
 
 
 def resident(pid: int) -> float:
@@ -113,47 +102,6 @@ def stat(pid: int) -> list[str]:
 
 def figure(line: str, field: str = "messages_per_second") -> Load:
     return lambda cluster: [cluster.bench(line)[field]]
-
-
-def publishing_rates(cluster: Cluster, *, is_encrypted: bool) -> list[float]:
-    """Returns the rate of one message at a time, and that of 8 publishers."""
-    options = "--size 1024 --warmup 300ms --for 1500ms" + (" --encrypted" if is_encrypted else "")
-    loads = ["--publishers 1 --in-flight 1", "--publishers 8 --in-flight 128"]
-    return [cluster.bench(f"publish {load} {options}", TURN_PAUSE)["messages_per_second"] for load in loads]
-
-
-def line_rates(cluster: Cluster, *, is_encrypted: bool) -> list[float]:
-    """Returns the rate of one `pub --lines`, and that of one `sub --lines` that reads those lines afterwards."""
-    lines = b"".join(os.urandom(512).hex().encode() + b"\n" for _ in range(MESSAGE_COUNT))
-
-    def per_second(line: str, given: bytes = b"") -> tuple[float, bytes]:
-        rest(TURN_PAUSE)
-        begun = time.monotonic()
-        output = cluster.run(f"unibusctl {line} --lines", given)
-        return MESSAGE_COUNT / (time.monotonic() - begun), output
-
-    room = cluster.new_room("" if is_encrypted else "--plaintext")
-    published, _ = per_second(f"pub {room}", lines)
-    read, printed = per_second(f"sub {room} --from earliest --until-end")
-    if printed != lines:
-        raise RuntimeError(f"unibusctl sub {room}: the lines differ from those that were published")
-    return [published, read]
-
-
-def cpu_per_message(cluster: Cluster) -> list[float]:
-    """Returns the client's CPU time in µs for publishing an encrypted message, and for reading it."""
-
-    def timed(line: str) -> tuple[float, Any]:
-        before = resource.getrusage(resource.RUSAGE_CHILDREN)
-        found = cluster.bench(f"{line} --encrypted", TURN_PAUSE)
-        after = resource.getrusage(resource.RUSAGE_CHILDREN)
-        seconds = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-        return seconds * 1e6 / found["messages"], found
-
-    load = f"publish --size 1024 --publishers 1 --in-flight 1024 --warmup 0s --count {MESSAGE_COUNT}"
-    publishing, found = timed(load)
-    reading, _ = timed(f"replay --room {found['room']}")
-    return [publishing, reading]
 
 
 def cores_at_work(cluster: Cluster) -> list[float]:
@@ -233,12 +181,6 @@ def read_until(connection: socket.socket, word: bytes) -> None:
         if not piece:
             raise RuntimeError(f"the gate has closed a connection after {read[-200:]!r}")
         read += piece
-
-
-def through_the_gate(cluster: Cluster) -> list[float]:
-    with closing(Gate(cluster)) as gate:
-        posted = cluster.bench(f"gate --url {gate.url} --token-file {gate.token} --for 6s")
-    return [posted["messages_per_second"], cluster.bench(f"publish --size 1024 {FULL}")["messages_per_second"]]
 
 
 def gate_with_streams(cluster: Cluster) -> list[float]:

@@ -11,7 +11,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"time"
@@ -61,12 +60,10 @@ type unibusNodes struct {
 	*processes
 	ctl  string
 	pids []int
-	// rooms has the room that each load has used last.
-	rooms map[string]string
 }
 
 func startUnibus(p *processes, bin string, workers int) (unibusNodes, error) {
-	nodes := unibusNodes{processes: p, ctl: filepath.Join(bin, "unibusctl"), rooms: map[string]string{}}
+	nodes := unibusNodes{processes: p, ctl: filepath.Join(bin, "unibusctl")}
 	program := filepath.Join(bin, "unibus-node")
 	dev := p.command(context.Background(), program, "dev", "--dir", filepath.Join(p.folder, "dev"))
 	if workers > 0 {
@@ -111,27 +108,7 @@ func children(parent int) ([]int, error) {
 
 func (n unibusNodes) servers() []int { return n.pids }
 
-// supports reports whether this build has all options of a row.
-func (n unibusNodes) supports(ctx context.Context, r row) (bool, error) {
-	words := strings.Fields(r.bench)
-	help, err := n.command(ctx, n.ctl, "bench", words[0], "--help").Output()
-	isUnknown := func(word string) bool { return strings.HasPrefix(word, "--") && !strings.Contains(string(help), word) }
-	return err == nil && !slices.ContainsFunc(words, isUnknown), err
-}
-
 func (n unibusNodes) measure(ctx context.Context, r row, t turn) (figures, error) {
-	if isSupported, err := n.supports(ctx, r); !isSupported {
-		return nil, err
-	}
-	if r.history != "" {
-		return n.replay(ctx, r, t)
-	}
-	if strings.Contains(r.bench, "--count") {
-		// The timed part of such a load begins at an unknown moment, so its costs are not counted.
-		done, err := n.bench(ctx, fmt.Sprint(r.bench, " --size ", bodyBytes), func(int) {})
-		return done.figures(), err
-	}
-
 	t.warmup = max(t.warmup, r.warmupMin)
 	for {
 		var addCosts func(figures) error
@@ -140,7 +117,6 @@ func (n unibusNodes) measure(ctx context.Context, r row, t turn) (figures, error
 		if err != nil {
 			return nil, err
 		}
-		n.rooms[r.bench] = done.Room
 		found := done.figures()
 		// The meter starts with the program. Its count is valid if the load was running by the end of the warm-up.
 		setup := time.Since(begun) - t.warmup - t.duration
@@ -161,44 +137,14 @@ func (t turn) timed(load string) string {
 	return fmt.Sprintf(form, load, bodyBytes, t.warmup.Milliseconds(), t.duration.Milliseconds())
 }
 
-// replay reads the room that an earlier row has filled. It does so only once, because a second reading would find the
-// caches warm. The costs include the start of the reader.
-func (n unibusNodes) replay(ctx context.Context, r row, t turn) (figures, error) {
-	if n.rooms[r.history] == "" {
-		filled, err := n.bench(ctx, t.timed(r.history), func(int) {})
-		if err != nil {
-			return nil, err
-		}
-		n.rooms[r.history] = filled.Room
-		syscall.Sync()
-	}
-
-	var read report
-	found, err := countWhole(n.pids, func() (_ float64, err error) {
-		read, err = n.bench(ctx, r.bench+" --room "+n.rooms[r.history], func(int) {})
-		return read.Count, err
-	})
-	if err != nil {
-		return nil, err
-	}
-	found[rate] = read.Messages
-	found[cpu] += float64(read.usage.Utime.Nano()+read.usage.Stime.Nano()) / 1000 / read.Count
-	found[switches] += float64(read.usage.Nvcsw+read.usage.Nivcsw) / read.Count
-	return found, nil
-}
-
-// report is the output of `unibusctl bench`, with the resources that the program has used.
+// report is the output of `unibusctl bench`.
 type report struct {
-	Room       string                      `json:"room"`
-	Count      float64                     `json:"messages"`
-	Messages   float64                     `json:"messages_per_second"`
-	Deliveries float64                     `json:"deliveries_per_second"`
-	Latency    *struct{ P50, P99 float64 } `json:"latency_us"`
-	usage      *syscall.Rusage
+	Messages float64                     `json:"messages_per_second"`
+	Latency  *struct{ P50, P99 float64 } `json:"latency_us"`
 }
 
 func (r report) figures() figures {
-	found := figures{rate: max(r.Messages, r.Deliveries)}
+	found := figures{rate: r.Messages}
 	if r.Latency != nil {
 		found[p50] = r.Latency.P50 / 1000
 		found[p99] = r.Latency.P99 / 1000
@@ -221,7 +167,7 @@ func (n unibusNodes) bench(ctx context.Context, load string, started func(pid in
 		return report{}, fmt.Errorf("unibusctl %s: %w", line, err)
 	}
 
-	done := report{usage: command.ProcessState.SysUsage().(*syscall.Rusage)}
+	var done report
 	err := json.Unmarshal(output.Bytes(), &done)
 	return done, err
 }
@@ -265,7 +211,7 @@ func startNATS(p *processes, program string, alwaysSyncs bool) (system, error) {
 func (s natsServers) servers() []int { return s.pids }
 
 func (s natsServers) measure(ctx context.Context, r row, t turn) (figures, error) {
-	if r.nats == nil || s.alwaysSyncs && r.defaultOnly {
+	if s.alwaysSyncs && r.defaultOnly {
 		return nil, nil
 	}
 	load := &natsLoad{ctx: ctx, servers: s, turn: t}

@@ -51,13 +51,11 @@ type system interface {
 // row is one load.
 type row struct {
 	name string
-	// bench is the load as arguments of `unibusctl bench`, and nats the same for NATS, if it has such a load.
+	// bench is the load as arguments of `unibusctl bench`, and nats the same for NATS.
 	bench string
 	nats  func(*natsLoad) (figures, error)
 	// result is the main figure, rate or p50.
 	result string
-	// history is set in a row that reads a room. It is the load that has filled the room.
-	history string
 	// warmupMin covers the setup of `unibusctl bench`, where that takes long.
 	warmupMin time.Duration
 	// defaultOnly leaves out NATS with `sync_interval: always`, where that would show nothing new.
@@ -65,10 +63,8 @@ type row struct {
 }
 
 const (
-	fullRate          = "publish --publishers 8 --in-flight 128"
-	fullRateEncrypted = fullRate + " --encrypted"
-	fewCallers        = "10-callers"
-	manyCallers       = "100-callers"
+	fewCallers  = "10-callers"
+	manyCallers = "100-callers"
 	// The memory of the servers is read after this row.
 	publishing = "publish"
 )
@@ -89,16 +85,7 @@ var rows = []row{
 	},
 	{name: "one-at-a-time", bench: "publish --publishers 1 --in-flight 1", nats: (*natsLoad).oneAtATime, result: p50},
 	{name: "end-to-end", bench: fmt.Sprint("e2e --rate ", steadyRate), nats: (*natsLoad).endToEnd, result: p50},
-	// NATS has no end-to-end encryption, so it publishes plaintext.
-	{name: "encrypted", bench: fullRateEncrypted, nats: (*natsLoad).publish, result: rate, defaultOnly: true},
-	{name: "encrypted-replay", bench: "replay --encrypted", history: fullRateEncrypted, result: rate},
-	{name: publishing, bench: fullRate, nats: (*natsLoad).publish, result: rate},
-	{name: "replay", bench: "replay", history: fullRate, nats: (*natsLoad).replay, result: rate, defaultOnly: true},
-	{
-		name: "work-queue", bench: fmt.Sprint("work --count ", jobs, " --prefetch ", prefetch), nats: (*natsLoad).work,
-		result: rate,
-	},
-	{name: "fan-out", bench: fmt.Sprint("fanout --subscribers ", subscribers), nats: (*natsLoad).fanOut, result: rate},
+	{name: publishing, bench: "publish --publishers 8 --in-flight 128", nats: (*natsLoad).publish, result: rate},
 }
 
 func (o options) systems() []string {

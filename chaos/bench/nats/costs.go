@@ -62,15 +62,6 @@ func countCosts(pids []int, end time.Time) (figures, error) {
 	return after.since(before, after.at.Sub(before.at).Seconds()), errors.Join(beforeErr, afterErr)
 }
 
-// countWhole returns the costs per operation of a load from its start to its end. The load returns the number of its
-// operations.
-func countWhole(pids []int, load func() (float64, error)) (figures, error) {
-	before, beforeErr := readCounters(pids)
-	operations, err := load()
-	after, afterErr := readCounters(pids)
-	return after.since(before, operations), errors.Join(err, beforeErr, afterErr)
-}
-
 // peakMemory returns the highest peak of resident memory among the processes, in MiB.
 func peakMemory(pids []int) (peak float64, err error) {
 	for _, pid := range pids {
@@ -90,14 +81,14 @@ type counters struct {
 	switches map[int]float64
 }
 
-// since returns the growth of the counters, divided by a number of seconds or operations.
-func (c counters) since(before counters, divisor float64) figures {
+// since returns the growth of the counters, divided by a number of seconds.
+func (c counters) since(before counters, seconds float64) figures {
 	found := figures{}
 	for name, total := range c.totals {
-		found[name] = (total - before.totals[name]) / divisor
+		found[name] = (total - before.totals[name]) / seconds
 	}
 	for thread, total := range c.switches {
-		found[switches] += (total - before.switches[thread]) / divisor
+		found[switches] += (total - before.switches[thread]) / seconds
 	}
 	return found
 }

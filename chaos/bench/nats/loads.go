@@ -21,15 +21,8 @@ import (
 )
 
 const (
-	subject     = "bench"
-	steadyRate  = 5000
-	jobs        = 100_000
-	history     = 60_000
-	prefetch    = 512
-	unackedMax  = 1024
-	subscribers = 10
-	// Publishers of a fan-out stay at most this many messages ahead of the slowest subscriber.
-	aheadMax = 8192
+	subject    = "bench"
+	steadyRate = 5000
 	// patience bounds each wait for the servers.
 	patience = time.Minute
 	// attemptTimeout ends a request that gets no answer, as while the servers elect their leader.
@@ -95,12 +88,12 @@ func (l *natsLoad) connect(offset int) (jetstream.JetStream, error) {
 }
 
 // createStream creates the stream, and returns a connection to its leader.
-func (l *natsLoad) createStream(retention jetstream.RetentionPolicy) (js jetstream.JetStream, err error) {
+func (l *natsLoad) createStream() (js jetstream.JetStream, err error) {
 	if l.admin, err = l.connect(0); err != nil {
 		return nil, err
 	}
 	err = l.await(200*time.Millisecond, func() error {
-		config := jetstream.StreamConfig{Name: subject, Replicas: nodeCount, Retention: retention}
+		config := jetstream.StreamConfig{Name: subject, Replicas: nodeCount}
 		ctx, cancel := context.WithTimeout(l.ctx, attemptTimeout)
 		defer cancel()
 		stream, err := l.admin.CreateStream(ctx, config)
@@ -215,7 +208,7 @@ func (l *natsLoad) summarise(took []float64) (figures, error) {
 }
 
 func (l *natsLoad) publish() (figures, error) {
-	js, err := l.createStream(jetstream.LimitsPolicy)
+	js, err := l.createStream()
 	if err != nil {
 		return nil, err
 	}
@@ -224,7 +217,7 @@ func (l *natsLoad) publish() (figures, error) {
 }
 
 func (l *natsLoad) oneAtATime() (figures, error) {
-	js, err := l.createStream(jetstream.LimitsPolicy)
+	js, err := l.createStream()
 	if err != nil {
 		return nil, err
 	}
@@ -236,7 +229,7 @@ func (l *natsLoad) oneAtATime() (figures, error) {
 
 // endToEnd measures the time from when a message was due until a subscriber on another server has it.
 func (l *natsLoad) endToEnd() (figures, error) {
-	js, err := l.createStream(jetstream.LimitsPolicy)
+	js, err := l.createStream()
 	if err != nil {
 		return nil, err
 	}
@@ -284,93 +277,6 @@ func sleepPrecisely(duration time.Duration) {
 	}
 }
 
-// replay fills a stream, and times an ordered consumer that reads all of it.
-func (l *natsLoad) replay() (figures, error) {
-	js, err := l.createStream(jetstream.LimitsPolicy)
-	if err != nil {
-		return nil, err
-	}
-	var sent atomic.Int64
-	if err := l.flood(js, 8, 128, func() bool { return sent.Add(1) <= history }, new(atomic.Int64)); err != nil {
-		return nil, err
-	}
-	syscall.Sync()
-
-	var took time.Duration
-	found, err := countWhole(append([]int{os.Getpid()}, l.servers.pids...), func() (float64, error) {
-		begun := time.Now()
-		err := l.readHistory(js)
-		took = time.Since(begun)
-		return history, err
-	})
-	found[rate] = history / took.Seconds()
-	return found, err
-}
-
-func (l *natsLoad) readHistory(js jetstream.JetStream) error {
-	consumer, err := js.OrderedConsumer(l.ctx, subject, jetstream.OrderedConsumerConfig{})
-	if err != nil {
-		return err
-	}
-	var read atomic.Int64
-	done := make(chan struct{})
-	reading, err := consumer.Consume(func(jetstream.Msg) {
-		if read.Add(1) == history {
-			close(done)
-		}
-	})
-	if err != nil {
-		return err
-	}
-	defer reading.Stop()
-
-	select {
-	case <-done:
-		return nil
-	case <-time.After(patience):
-		return fmt.Errorf("%d of %d messages have arrived", read.Load(), history)
-	}
-}
-
-// work fills a work queue, and times one worker until the servers have recorded all of its acknowledgements.
-func (l *natsLoad) work() (figures, error) {
-	js, err := l.createStream(jetstream.WorkQueuePolicy)
-	if err != nil {
-		return nil, err
-	}
-	config := jetstream.ConsumerConfig{Durable: "worker", MaxAckPending: unackedMax}
-	consumer, err := js.CreateConsumer(l.ctx, subject, config)
-	if err != nil {
-		return nil, err
-	}
-	var sent, handled atomic.Int64
-	if err := l.flood(js, 8, 256, func() bool { return sent.Add(1) <= jobs }, new(atomic.Int64)); err != nil {
-		return nil, err
-	}
-
-	begun := time.Now()
-	handle := func(job jetstream.Msg) {
-		job.Ack()
-		handled.Add(1)
-	}
-	if _, err := consumer.Consume(handle, jetstream.PullMaxMessages(prefetch)); err != nil {
-		return nil, err
-	}
-	// A slow system would take minutes for all jobs, so its rate is that of the first ones.
-	for handled.Load() < jobs && time.Since(begun) < 2*l.duration {
-		time.Sleep(5 * time.Millisecond)
-	}
-	done := uint64(min(handled.Load(), jobs))
-	err = l.await(5*time.Millisecond, func() error {
-		info, err := consumer.Info(l.ctx)
-		if err == nil && info.AckFloor.Stream < done {
-			return fmt.Errorf("%d of %d jobs are acknowledged", info.AckFloor.Stream, done)
-		}
-		return err
-	})
-	return figures{rate: float64(done) / time.Since(begun).Seconds()}, err
-}
-
 // requests returns a load of core NATS. Callers and repliers have connections of their own, and are spread over the
 // servers: callers from n1 on, and repliers from the server at replierOffset on.
 func requests(callers, repliers, replierOffset int) func(*natsLoad) (figures, error) {
@@ -412,37 +318,4 @@ func ask(caller *nats.Conn) error {
 		return errors.New("a reply differs from its request")
 	}
 	return err
-}
-
-// fanOut counts the deliveries to subscribers that are spread over the servers.
-func (l *natsLoad) fanOut() (figures, error) {
-	js, err := l.createStream(jetstream.LimitsPolicy)
-	if err != nil {
-		return nil, err
-	}
-	var received [subscribers]atomic.Int64
-	for n := range subscribers {
-		if err := l.follow(n, func(jetstream.Msg) { received[n].Add(1) }); err != nil {
-			return nil, err
-		}
-	}
-	deliveries := func() (sum int64) {
-		for n := range subscribers {
-			sum += received[n].Load()
-		}
-		return sum
-	}
-
-	var acked atomic.Int64
-	return l.rate(func(isRunning func() bool) error {
-		more := func() bool {
-			for n := range subscribers {
-				for isRunning() && acked.Load() > received[n].Load()+aheadMax {
-					time.Sleep(time.Millisecond)
-				}
-			}
-			return isRunning()
-		}
-		return l.flood(js, 4, 256, more, &acked)
-	}, deliveries)
 }

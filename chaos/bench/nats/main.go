@@ -1,6 +1,7 @@
-// The program nats compares unibus with NATS JetStream. Each has three nodes on loopback, and both take turns under the
-// same loads. NATS runs without TLS, once with its default fsync and once with `sync_interval: always`. It needs a quiet
-// machine, and the script `run` starts it. Beside rates and latencies, it prints the costs of one operation.
+// The program nats compares the latencies of unibus's Rust client in plaintext rooms with those of NATS JetStream. Each
+// has three nodes on loopback, and both take turns under the same loads. NATS runs without TLS, once with its default
+// fsync and once with `sync_interval: always`. It needs a quiet machine, and the script `run` starts it. It also prints
+// the costs of one operation, and the memory of the servers. chaos/bench/wide has the rates of ordinary programs.
 //
 // With -servers, it puts one load on NATS servers that are running already, and prints the result.
 //
@@ -22,7 +23,7 @@ import (
 
 const (
 	bodyBytes = 1024
-	// roundTimeout, times the number of rounds, ends a run that hangs. A round of all rows takes about four minutes.
+	// roundTimeout, times the number of rounds, ends a run that hangs. A round of all rows takes under two minutes.
 	roundTimeout = 10 * time.Minute
 )
 

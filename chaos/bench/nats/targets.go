@@ -13,17 +13,11 @@ type target struct {
 var targets = []target{
 	beside(natsDefault, "request", p50, 4),
 	beside(natsDefault, manyCallers, rate, 0.28),
-	beside(natsDefault, "encrypted", rate, 0.4),
 	beside(natsDefault, publishing, rate, 0.9),
-	beside(natsDefault, "work-queue", rate, 1),
-	beside(natsDefault, "fan-out", rate, 1),
 
 	beside(older, "one-at-a-time", p50, 1.15),
 	beside(older, "end-to-end", p50, 1.25),
 	beside(older, publishing, memory, 1.2),
-	beside(older, "replay", rate, 0.8),
-	// By default, 0.4.0 signs each encrypted message.
-	beside(older, "encrypted-replay", rate, 2),
 
 	// A request must not cost much more in a crowd.
 	{cell{manyCallers, cpu, unibus}, cell{fewCallers, cpu, unibus}, 2},

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -83,15 +84,20 @@ func (o options) measureSize(ctx context.Context, folder, subject string, r *rep
 	return nil
 }
 
+// fill puts the keys of a range. The clients run side by side, and are spread over the connections.
 func (o options) fill(ctx context.Context, stores []store, from, to int) error {
-	return o.eachClient(ctx, stores, func(ctx context.Context, client int, s store) error {
-		for number := from + client; number < to; number += o.clients {
-			if err := put(ctx, s, o.key(number)); err != nil {
-				return err
+	clients, ctx := errgroup.WithContext(ctx)
+	for client := range o.clients {
+		clients.Go(func() error {
+			for number := from + client; number < to; number += o.clients {
+				if err := stores[client%len(stores)].put(ctx, o.key(number)); err != nil {
+					return err
+				}
 			}
-		}
-		return nil
-	})
+			return nil
+		})
+	}
+	return clients.Wait()
 }
 
 // timeGets returns the median milliseconds of a get of a random key, with one get in flight.
@@ -100,12 +106,13 @@ func (o options) timeGets(ctx context.Context, s store, keys int) (float64, erro
 	for range min(timedGets, o.keys) {
 		key := o.key(rand.N(keys))
 		begun := time.Now()
-		if err := get(ctx, s, key); err != nil {
+		if err := s.get(ctx, key); err != nil {
 			return 0, err
 		}
 		times = append(times, time.Since(begun).Seconds()*1000)
 	}
-	return median(times), nil
+	slices.Sort(times)
+	return times[len(times)/2], nil
 }
 
 // whileWatched calls a function while all watchers wait at one node, the room's leader. It then proves that each of
@@ -118,7 +125,7 @@ func (o options) whileWatched(ctx context.Context, stores []store, measure func(
 		group.Go(func() error {
 			started := sync.OnceFunc(starting.Done)
 			defer started()
-			return o.watch(ctx, stores[number%len(stores)].(unibusStore), number, started)
+			return o.watch(ctx, stores[number%len(stores)], number, started)
 		})
 	}
 	group.Go(func() error {
@@ -133,7 +140,7 @@ func (o options) whileWatched(ctx context.Context, stores []store, measure func(
 }
 
 // watch returns after its snapshot and one change.
-func (o options) watch(ctx context.Context, s unibusStore, number int, started func()) error {
+func (o options) watch(ctx context.Context, s store, number int, started func()) error {
 	prefix := o.prefix(number)
 	expected := o.keys / o.watchers
 	for change, err := range s.state.Watch(ctx, prefix) {
