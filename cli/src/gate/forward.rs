@@ -46,8 +46,6 @@ use crate::base::time::{format_duration, now_ms};
 use crate::base::warning::WarningCode;
 use crate::session::During;
 
-/// Number of messages that an outgoing webhook fetches in advance, in addition to the one that it posts next.
-const PREFETCH_MESSAGE_COUNT: usize = 31;
 /// The acknowledgement timeout, in milliseconds, of the consumer that is created for an outgoing webhook. After a crash
 /// of the gate, posting stalls for this long.
 const ACK_WAIT_MS: u64 = 10_000;
@@ -442,7 +440,7 @@ impl Forwarder {
             let observer = self.clone();
             let worker = self.gate.bus.worker(subject.as_str(), name.as_str()).in_room(room).in_order();
             let worker = worker.require_consumer().content_max(0);
-            let worker = worker.prefetch(PREFETCH_MESSAGE_COUNT).job_timeout(Duration::MAX).fail_on_outage();
+            let worker = worker.job_timeout(Duration::MAX).fail_on_outage();
             let worker = worker.shutdown_on(async move { stopper.wait_for_stop().await });
             let worker = worker.on_event(move |event| observer.log_worker_event(&event));
             worker.run(|job| self.clone().post(receiver.clone(), job)).await.during(format!("read {subject}"))?;

@@ -19,7 +19,7 @@ pub struct BenchWorkArgs {
     #[arg(long, value_name = "MESSAGES", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub count: u64,
 
-    /// Number of jobs that the worker fetches ahead and acknowledges together; with 0, it takes one at a time
+    /// Maximum number of jobs that the worker fetches ahead; with 0, it takes one at a time
     #[arg(long, value_name = "MESSAGES", default_value_t = 512, value_parser = clap::value_parser!(u32).range(..i64::from(UNACKED_MAX)))]
     pub prefetch: u32,
 

@@ -42,8 +42,6 @@ use crate::terminal::supervisor::environment::Environment;
 use crate::terminal::supervisor::handler::{self, Handler, Input, Outputs};
 use crate::terminal::supervisor::relay::Relays;
 
-/// Number of messages that `consume` fetches in advance while it prints one. Together they make a batch of 128.
-const PREFETCH_MESSAGES: usize = 127;
 /// After `consume` was asked to stop, the program that reads its output has this long to read the current message.
 const SHUTDOWN_WRITE_GRACE: Duration = Duration::from_secs(1);
 
@@ -114,7 +112,6 @@ fn build_worker(bus: &Unibus, args: &ConsumeArgs, work: &Arc<ConsumeRun>) -> Wor
         .worker(args.rooms.as_str(), args.name.as_str())
         .require_consumer()
         .content_max(0)
-        .prefetch(if args.command.is_empty() { PREFETCH_MESSAGES } else { 0 })
         .count(args.count.unwrap_or(u64::MAX))
         .parallel(args.parallel.into())
         .job_timeout(work.time_limit.saturating_add(args.grace))

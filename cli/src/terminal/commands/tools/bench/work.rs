@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use unibus_client::{Job, RoomSettings, Start};
-use unibus_proto::limits::UNACKED_MAX;
 use unibus_proto::v1::ConsumerSettings;
 
 use super::report::{Report, throughput_text};
@@ -28,7 +27,7 @@ pub async fn run(args: &BenchWorkArgs, global: &Global, out: Output) -> Result<(
     let room = &rooms.subjects[0];
     let step = format!("bench, consumer of {room}");
     let bus = bus(client.clone())?;
-    let settings = ConsumerSettings { unacked_max: UNACKED_MAX, ..ConsumerSettings::default() };
+    let settings = ConsumerSettings::default();
     bus.change_consumer(room, CONSUMER_NAME, settings, Some(Start::Earliest), false).await.during(&step)?;
     fill_rooms(&client, &rooms, args.common.size, args.count, out).await?;
 
@@ -61,13 +60,12 @@ fn build_report(args: &BenchWorkArgs, rooms: &BenchRooms, jobs: u64, took: Durat
     let size = args.common.size;
     let per_second = jobs as f64 / took.as_secs_f64().max(1e-6);
     let headline = format!(
-        "{} jobs/s, {}: {} jobs of {} acknowledged in {}, with {} fetched ahead",
+        "{} jobs/s, {}: {} jobs of {} acknowledged in {}",
         thousands(per_second as u64),
         throughput_text(per_second, size),
         thousands(jobs),
         bytes(size as u64),
         format_duration(took),
-        args.prefetch,
     );
     Report::new("bench_work", headline)
         .set("room", rooms.filter.as_str())
