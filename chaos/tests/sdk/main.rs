@@ -13,6 +13,7 @@ mod signed_times;
 #[allow(dead_code, reason = "these tests use a part of it")]
 #[path = "../../service-tests/simulation.rs"]
 mod simulation;
+mod workers;
 
 use unibus_broker_core::node::Node;
 use unibus_sim::platform::SimPlatform;

@@ -90,6 +90,7 @@ impl Feature {
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
+            Action::FreezingJob | Action::PoisonJob => Self::Consumers,
             Action::StartWorker(_) | Action::Pull { .. } | Action::Drain(_) => Self::Consumers,
             Action::SharedQueue(..) => Self::Consumers,
             Action::PutValue(_) | Action::DeleteValue(_) | Action::ReadValues => Self::Values,
@@ -511,6 +512,10 @@ impl Draw {
             let mishap =
                 self.pick(&[Mishap::Outage, Mishap::Outage, Mishap::DeadNode, Mishap::CutOff, Mishap::Settings]);
             let action = self.pick(&[Action::SlowJobs(mishap), Action::SlowJobs(mishap), Action::FrozenWorker]);
+            return self.steps.push(Step(user, place, action));
+        }
+        if self.one_in(30) {
+            let action = self.pick(&[Action::FreezingJob, Action::PoisonJob]);
             return self.steps.push(Step(user, place, action));
         }
         if self.one_in(20) {

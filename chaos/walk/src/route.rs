@@ -154,6 +154,10 @@ pub enum Action {
     SlowJobs(Mishap),
     /// Has a worker of the user report the result of a job that has become a dead letter.
     FrozenWorker,
+    /// Has a quick job of the user freeze its worker, which has fetched later jobs ahead.
+    FreezingJob,
+    /// Has a quick job of the user kill every worker that begins it.
+    PoisonJob,
     /// Deploys the user's worker late to an encrypted room of the admin, whose settings change.
     OrdinaryChanges {
         protection: Protection,

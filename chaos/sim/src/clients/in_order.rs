@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use unibus_client::{Client, Error, ErrorCode, Message, Start};
+use unibus_client::e2e::KeyStore;
+use unibus_client::{Client, Error, ErrorCode, Job, Message, Start, Unibus};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, RoomPolicy};
@@ -12,12 +13,14 @@ use unibus_sim_node::history::in_order::Received;
 use unibus_sim_node::plan::Plan;
 use unibus_sim_node::sim::executor::Domain;
 use unibus_sim_node::sim::random::Random;
-use unibus_sim_node::sim::runtime::SimRuntime;
+use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
 use super::workload::Load;
 use crate::run::Run;
 
 const WORKERS: u64 = 3;
+/// Client number of the SDK's worker; no other client has it.
+const SDK_WORKER_CLIENT: u64 = 391;
 const KEYS: u64 = 3;
 const HEADER: &str = "host";
 const SETTINGS: ConsumerSettings =
@@ -25,6 +28,8 @@ const SETTINGS: ConsumerSettings =
 /// Longest pauses, in milliseconds: between groups of messages, and while a worker has some.
 const PUBLISH_PAUSE_MS_MAX: u64 = 1_500;
 const WORK_PAUSE_MS_MAX: u64 = 400;
+/// Longest time for which the process of the SDK's worker runs or is frozen at a stretch, in milliseconds.
+const PROCESS_PHASE_MS_MAX: u64 = 3_000;
 /// Pause after a call that failed.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -101,6 +106,34 @@ async fn work(load: Load, client: Client, name: ConsumerName, mut random: Random
     }
 }
 
+/// Runs the SDK's worker with default options, whose fetches carry its results.
+async fn run_sdk_worker(load: Load, client: Client) {
+    let handler = move |job: Job| {
+        let key = job.message.header(HEADER).unwrap_or_default().into();
+        let sequence = job.message.sequence.0;
+        let at = load.recorder.now_nanos();
+        let record = &mut load.recorder.history().in_order;
+        record.received.push(Received { key, sequence, at });
+        record.ack_begun.entry(sequence).or_insert(at);
+        std::future::ready(Ok(()))
+    };
+    let bus = Unibus::with_store(client, KeyStore::in_memory());
+    drop(Box::pin(bus.worker(room().as_str(), ordered().as_str()).require_consumer().run(handler)).await);
+}
+
+/// Starts the SDK's worker again and again until the load ends. Each process is frozen once, and then killed.
+async fn torment_sdk_worker(load: Load, new_client: impl Fn() -> Client, mut random: Random) {
+    while !load.stopped() {
+        let process = Handle::current().open_domain("worker");
+        let _detached = Handle::current().spawn_in(process, run_sdk_worker(load.clone(), new_client()));
+        for is_frozen in [false, true, false] {
+            Handle::current().pause(process, is_frozen);
+            SimRuntime::sleep(Duration::from_millis(random.between(1, PROCESS_PHASE_MS_MAX))).await;
+        }
+        Handle::current().kill(process);
+    }
+}
+
 impl Run {
     /// Starts the publisher of the room, and the workers.
     pub(crate) async fn start_in_order(&self, plan: &Plan) {
@@ -112,6 +145,13 @@ impl Run {
             let _detached =
                 self.handle.spawn_in(Domain::HARNESS, work(load.clone(), self.client().await, name, random));
         }
+
+        let platform = self.platform(SDK_WORKER_CLIENT);
+        let config = load.config();
+        let identity = self.client().await.identity().clone();
+        let new_client = move || Client::unconnected(platform.clone(), config.clone(), identity.clone());
+        let random = Random::stream(plan.seed, "in order", WORKERS + 1);
+        let _detached = self.handle.spawn_in(Domain::HARNESS, torment_sdk_worker(load, new_client, random));
     }
 
     /// Records what consumers of the room have missed: it keeps all that they have not acknowledged.

@@ -196,7 +196,7 @@ impl World {
         let bus = self.bus(user);
         let journal = self.journal.clone();
         let worker = api!(bus.worker(scope.rooms(place), name.as_str())).require_consumer().content_max(0);
-        let worker = worker.parallel(self.random.between(1, 3) as usize).prefetch(self.random.below(3) as usize);
+        let worker = worker.parallel(self.random.between(1, 3) as usize);
         let work = async move { worker.run(|job| ready(handle(&journal, user, scope, &job))).await.map(drop) };
         self.program(user).spawn(Task::new(place, scope, true), work);
         true

@@ -98,6 +98,8 @@ impl World {
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),
             Action::SharedQueue(colleague, scope) => self.shared_queue(user, colleague, scope).boxed_local(),
             Action::FrozenWorker => self.frozen_worker(user).boxed_local(),
+            Action::FreezingJob => self.freezing_job(user).boxed_local(),
+            Action::PoisonJob => self.poison_job(user).boxed_local(),
             Action::BrokenUpload { is_silent } => self.broken_upload(user, is_silent).boxed_local(),
             Action::PurgeWithinFile => self.purge_within_file(user).boxed_local(),
             Action::WrongClocks(fault) => self.wrong_clocks(fault).boxed_local(),
