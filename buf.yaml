@@ -31,6 +31,10 @@ breaking:
       - proto/proto/unibus/v1/policy.proto
     MESSAGE_NO_DELETE: *removed
     SERVICE_NO_DELETE: *removed
+    # Room.id_window_ms has the number of ids_reach_ms, from which the last release's gate reads the same time.
+    FIELD_SAME_NAME: &renamed
+      - proto/proto/unibus/v1/room.proto
+    FIELD_SAME_JSON_NAME: *renamed
     # With the default name, which the last release has, protoc cannot generate Java at all.
     FILE_SAME_JAVA_OUTER_CLASSNAME:
       - proto/proto/unibus/v1/restore.proto

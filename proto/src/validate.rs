@@ -7,11 +7,25 @@ use prost::Message;
 use crate::fields::{invalid, require, require_at_most};
 use crate::limits::{
     BODY_BYTES_MAX, DEVICE_BUNDLE_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX,
-    HEADERS_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, MESSAGE_ID_BYTES_MAX, STATE_VALUE_BYTES_MAX,
+    HEADERS_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN,
+    STATE_VALUE_BYTES_MAX,
 };
 use crate::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, SEAL_BYTES};
 use crate::timetable::TIME_MS_MAX;
 use crate::v1::{Header, MessageId, OutgoingMessage, Reject, StateContent, StateKind, StateTerms, WriteStateRequest};
+
+/// Validates the time for which a room is to remember message ids. `is_stored` is false for an ephemeral room.
+pub fn check_id_window(window: Duration, is_stored: bool) -> Result<(), Reject> {
+    require(is_stored, || invalid("id window: an ephemeral room remembers no message ids; leave that setting out"))?;
+    require((MESSAGE_ID_LIFETIME_MIN..=MESSAGE_ID_LIFETIME).contains(&window), || {
+        invalid(format!(
+            "id window: found {} s, expected {} minutes to {} hours; choose a time in that range",
+            window.as_secs_f64(),
+            MESSAGE_ID_LIFETIME_MIN.as_secs() / 60,
+            MESSAGE_ID_LIFETIME.as_secs() / 3_600
+        ))
+    })
+}
 
 /// Validates the fields of a write of a key, lock or schedule. Clients and the proposing node call it too, so that an
 /// invalid write costs no log entry.

@@ -48,13 +48,11 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 use unibus_client::Unibus;
-use unibus_host::files::data_dir;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::stop::ShutdownSignal;
-use crate::base::warning::{Warning, WarningCode};
-use crate::operations::open_rooms::keys::IdempotencyKeys;
+use crate::base::warning::Warning;
 use crate::operations::open_rooms::room::Rooms;
 use crate::session::Global;
 use crate::session::bus;
@@ -128,10 +126,9 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     let address = listener.local_addr().map_err(failed)?;
     let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
     let bus = bus(client)?;
-    let keys = open_idempotency_keys(&bus, out);
     let gate = Arc::new(Gate {
         bus: bus.clone(),
-        rooms: Rooms::new(bus).with_idempotency_keys(keys),
+        rooms: Rooms::new(bus),
         memory: BodyMemory::default(),
         snapshots: SnapshotLimits::default(),
         config: RwLock::new(Arc::new(config.clone())),
@@ -161,21 +158,4 @@ pub async fn serve(path: PathBuf, global: &Global, out: Output) -> Result<()> {
     };
     tokio::join!(crate::http::serve(gate.clone(), routes::router(gate.clone()), listener), forwarding);
     Ok(())
-}
-
-/// Opens the gate's database of idempotency keys, or warns and returns `None`. Without the database, only the nodes
-/// remember the keys, and a very busy room forgets them in less than a day.
-fn open_idempotency_keys(bus: &Unibus, out: Output) -> Option<IdempotencyKeys> {
-    let path = data_dir()?.join(format!("gate/{}.keys", bus.identity().device_id()));
-    match IdempotencyKeys::open(&path) {
-        Ok(keys) => Some(keys),
-        Err(error) => {
-            out.warn(WarningCode::NotSaved.with(format!(
-                "cannot open {}, the file in which the gate records idempotency keys: {error}\n  the gate runs \
-                 without that file, but a room that gets more than 250,000 keys a day then forgets them sooner",
-                path.display()
-            )));
-            None
-        }
-    }
 }

@@ -29,7 +29,8 @@ pub struct SendArguments {
     pub thread: Option<String>,
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
-    /// Idempotency key: of the messages that are sent with the same key within a day, only the first is stored.
+    /// Idempotency key: of the messages that are sent with the same key within the room's id window (by default a day), only
+    /// the first is stored.
     /// Another text with that key fails, and is not sent
     pub key: Option<String>,
 }

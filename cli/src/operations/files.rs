@@ -98,8 +98,8 @@ impl StoredFile {
                 bytes(*size)
             ),
         };
-        let content = content.filter(|_| !(*is_duplicate && *keeps_first));
-        let warning = content.and_then(|content| RepeatKey::Id.warning("the file", *is_duplicate, content));
+        let content = content.filter(|_| !*keeps_first);
+        let warning = content.and_then(|content| RepeatKey::Id.warning("the file", content));
         warning.into_iter().fold(Summary::line(place.to_string()).hint(hint), Summary::warn)
     }
 }

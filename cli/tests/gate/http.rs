@@ -60,12 +60,6 @@ impl Gate {
         (self.process, self.address) = launch(node, ":", &self.log);
     }
 
-    /// Sets or lifts the limit on the size of the gate's files. With 0, every write fails, as on a full disk.
-    #[cfg(target_os = "linux")]
-    pub fn limit_files(&self, bytes: Option<u64>) {
-        self.limit(rustix::process::Resource::Fsize, bytes);
-    }
-
     /// Sets or lifts the gate's soft limit on a resource.
     #[cfg(target_os = "linux")]
     pub fn limit(&self, resource: rustix::process::Resource, current: Option<u64>) {
@@ -111,8 +105,7 @@ impl Gate {
 }
 
 fn launch(node: &Node, prelude: &str, log: &Arc<Mutex<String>>) -> (Child, String) {
-    // With this signal ignored, a write beyond `Gate::limit_files` fails instead of killing the process.
-    let script = format!("{prelude}; trap '' XFSZ; exec unibusctl gate --config gate.toml");
+    let script = format!("{prelude}; exec unibusctl gate --config gate.toml");
     let mut process = node.command("bash").args(["-c", &script]).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();

@@ -5,7 +5,6 @@ pub mod agents;
 mod encodings;
 mod forwards;
 #[cfg(target_os = "linux")]
-mod full_disk;
 mod hooks;
 pub mod http;
 mod operation;

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use redb::{Database, ReadableTable, TableDefinition, TableHandle};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
 
@@ -358,28 +357,8 @@ fn posts_at_the_same_time_to_an_encrypted_room_are_each_answered_with_their_own_
     assert_eq!(stored, posted);
 }
 
-/// Makes the idempotency keys in the file of a stopped gate older, as if time had passed.
-fn age_keys(node: &Node, age: Duration) {
-    let file = std::fs::read_dir(node.path().join("data/unibus/gate")).unwrap().next().unwrap().unwrap();
-    let database = Database::open(file.path()).unwrap();
-    let change = database.begin_write().unwrap();
-    let days: Vec<_> = change.list_tables().unwrap().collect();
-    let mut without_outcome = 0;
-    for day in days {
-        let mut table = change.open_table(TableDefinition::<u128, (u64, u64, u64, u64)>::new(day.name())).unwrap();
-        let rows = table.iter().unwrap().map(Result::unwrap);
-        let rows: Vec<_> = rows.map(|(key, used)| (key.value(), used.value())).collect();
-        for (key, (first, last, time_ms, digest)) in rows {
-            table.insert(key, (first, last, time_ms - age.as_millis() as u64, digest)).unwrap();
-            without_outcome += usize::from(first == 0);
-        }
-    }
-    change.commit().unwrap();
-    assert!(without_outcome > 0, "the killed gate has saved a key without its outcome");
-}
-
 #[test]
-fn a_killed_gate_remembers_its_old_keys() {
+fn the_keys_of_a_killed_gate_are_remembered() {
     let node = Node::start();
     node.ok("room create ops.jobs --plaintext");
     let mut gate = Gate::start(&node, "");
@@ -389,22 +368,15 @@ fn a_killed_gate_remembers_its_old_keys() {
     };
 
     let mut stored = Vec::new();
-    for (kind, body) in [("id", "one"), ("batch", "one\nmore\n")] {
-        // A killed gate loses the outcome of its last key.
-        for key in [format!("{kind} with outcome"), format!("{kind} without outcome")] {
-            stored.push((post(&gate, &key, body).json(200), key, body));
-        }
-        gate.kill_and_restart(&node);
+    for (key, body) in [("single", "one"), ("batch", "one\nmore\n")] {
+        stored.push((post(&gate, key, body).json(200), key, body));
     }
-
-    gate.kill();
-    age_keys(&node, Duration::from_secs(3_600));
-    gate.restart(&node);
+    gate.kill_and_restart(&node);
 
     for (first, key, body) in stored {
-        let again = post(&gate, &key, body).json(200);
+        let again = post(&gate, key, body).json(200);
         assert_eq!((&again["sequence"], &again["duplicate"]), (&first["sequence"], &true.into()), "{key}");
-        assert_eq!(post(&gate, &key, "two").code(422), "ID_REUSED");
+        assert_eq!(post(&gate, key, "two").code(422), "ID_REUSED");
     }
 }
 
@@ -416,7 +388,6 @@ fn a_message_that_a_rollback_of_all_disks_has_lost_is_no_duplicate() {
     let post =
         |gate: &Gate, key: &str| gate.send("POST", "/rooms/log", &[("idempotency-key", key)], key.as_bytes()).json(200);
     let restart = |node: &mut Node, gate: &mut Gate, script: &str| {
-        // A killed gate loses the outcome of its last key.
         post(gate, script);
         gate.kill();
         node.stop();
@@ -442,7 +413,7 @@ fn a_message_that_a_rollback_of_all_disks_has_lost_is_no_duplicate() {
     }
     let again = post(&gate, "kept");
     assert_eq!(again["duplicate"], true);
-    assert_eq!([&again["sequence"], &again["time"]], [&kept["sequence"], &kept["time"]]);
+    assert_eq!(again["sequence"], kept["sequence"]);
     assert_eq!(node.ok("sub log --from earliest --until-end --lines"), "fourth\nunused\nreplaced\ndeleted\n");
 }
 
@@ -455,10 +426,7 @@ fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
         gate.send("POST", "/rooms/ops.jobs?lines", &[("idempotency-key", "five")], b"a\nb\nc\nd\ne\n").json(200)
     };
     post(&gate);
-    // The gate has saved the key, but not yet its outcome.
-    gate.kill();
-    age_keys(&node, Duration::from_secs(31));
-    gate.restart(&node);
+    gate.kill_and_restart(&node);
 
     let repeated = post(&gate);
     assert_eq!(repeated["duplicate"], true);
@@ -468,11 +436,13 @@ fn repeated_lines_are_not_stored_again_after_retention_has_deleted_the_first() {
     // The answer holds when the room has none of the lines left.
     gate.kill_and_restart(&node);
     gate.post("/rooms/ops.jobs?lines", "f\ng\n").json(200);
-    assert_eq!(post(&gate), repeated);
+    let last = post(&gate);
+    assert_eq!(last["duplicate"], true);
+    assert_eq!([&last["sequence"], &last["last_sequence"]], [1, 5]);
 }
 
 #[test]
-fn a_gate_without_the_file_of_keys_recognises_deleted_lines_and_files() {
+fn a_restarted_gate_recognises_deleted_lines_and_files() {
     let node = Node::start();
     node.ok("room create plain --plaintext && u room create sealed");
     let mut gate = Gate::start(&node, "");
@@ -482,9 +452,7 @@ fn a_gate_without_the_file_of_keys_recognises_deleted_lines_and_files() {
             let send = |gate: &Gate, body: &[u8]| gate.send(method, &path, &[("idempotency-key", method)], body);
             let first = send(&gate, b"a\nb\n").json(200);
             node.ok(&format!("room purge {room} --before latest --yes"));
-            gate.kill();
-            std::fs::remove_dir_all(node.path().join("data/unibus/gate")).unwrap();
-            gate.restart(&node);
+            gate.kill_and_restart(&node);
 
             assert_eq!(send(&gate, b"a\nc\n").code(422), "ID_REUSED");
             let again = send(&gate, b"a\nb\n").json(200);

@@ -67,8 +67,7 @@ warnings! {
     }
 
     Operation {
-        /// A message was dropped as a repetition, and its content could not be compared with the first one. Or it was
-        /// stored and may be a repetition, because its room has forgotten ids early.
+        /// A message was dropped as a repetition, and its content could not be compared with the first one.
         DuplicateUnchecked = "DUPLICATE_UNCHECKED";
         /// An object exists already, and keeps a setting other than the requested one.
         KeptExisting = "KEPT_EXISTING";

@@ -40,8 +40,7 @@ pub struct StoredFile {
     /// Set if the room already knew the file's [id](Unibus::begin_file_with_id). It says how the two files compare, and
     /// `sequence` is then that of the first file.
     pub duplicate: Option<Comparison>,
-    /// The verdict on a file with an id. It equals `duplicate`, and is also `Unknown` if the file was stored in a room
-    /// that may have forgotten its id early.
+    /// The verdict on a file with an id, which equals `duplicate`.
     pub content: Option<Comparison>,
 }
 
@@ -425,16 +424,12 @@ impl FileWriter<'_> {
                     let first = publisher.find_sequence_by_id(&id).await;
                     first.map_err(Error::after_partial_effect)?.unwrap_or(Sequence(0))
                 }
-                stored => {
-                    let stored = stored?;
-                    let content = publisher.conclude(&id, "a file", stored.sequence.0, false, None)?;
-                    return Ok(StoredFile { content, ..stored });
-                }
+                stored => return stored,
             },
         };
 
         let compared = unless_interrupted(Box::pin(publisher.compare_file(id.clone(), &hash, sequence)).await)?;
-        let content = publisher.conclude(&id, "a file", sequence.0, true, compared).map_err(|error| {
+        let content = publisher.judge_duplicate(&id, "a file", sequence.0, compared).map_err(|error| {
             // Untracked parts that were sent may have pushed out older messages.
             if first.is_some() || is_tracked { error } else { error.after_partial_effect() }
         })?;

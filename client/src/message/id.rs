@@ -8,8 +8,8 @@ use crate::{Error, ErrorCode};
 
 /// An id that you choose for a message, a batch, a file or a schedule, such as an order number. A room stores only the
 /// first message with an id, and answers a repeat with that message's sequence. Other content under the same id fails
-/// with `ID_REUSED`, unless the id [keeps the first](Self::keep_first). A room remembers an id for a day, or for at least
-/// two minutes if it gets more than 250,000 ids in a day.
+/// with `ID_REUSED`, unless the id [keeps the first](Self::keep_first). A room remembers an id for a day, unless it
+/// has chosen a shorter [id window](crate::RoomSettings::id_window).
 ///
 /// Ids of different users are independent, unless they are [room-wide](Self::room_wide). Nodes can read ids, also in
 /// encrypted rooms; readers do not get them.
@@ -104,8 +104,7 @@ pub enum Comparison {
     /// `ID_REUSED` instead.
     Different,
     /// It is unknown whether the content is the same: the nodes cannot compare the two messages, and the client cannot
-    /// either, because the first one is deleted or unreadable. A message that was stored has this verdict too if its
-    /// room has forgotten ids early, so that it may be a repetition.
+    /// either, because the first one is deleted or unreadable.
     Unknown,
 }
 

@@ -55,8 +55,6 @@ pub(super) struct Producer {
     /// The latest refusal because a room or disk is full. The task clears it once a message is answered, and the
     /// `Publisher` reads it.
     pub no_space_error: Arc<Mutex<Option<Error>>>,
-    /// The time for which the room remembers every message id. The task updates it from the nodes' answers.
-    pub ids_reach_ms: Arc<AtomicU64>,
     /// Number of earlier producers that the nodes have lost. The task counts them, and the sealing stage reads it.
     pub losses: Arc<AtomicU64>,
     /// The task sets this when it fails, before it answers any message with that error.
@@ -403,9 +401,6 @@ impl PublishTask {
         let (first, now) = (self.window.first_number(), self.core.platform.now());
         self.record_attempt();
         self.last_activity_at = now;
-        if response.ids_reach_ms > 0 {
-            self.producer.ids_reach_ms.store(response.ids_reach_ms, Ordering::Relaxed);
-        }
         let verdict = self.window.apply_response(tag, response, now);
         if self.window.first_number() > first {
             self.deadline = Deadline::new(now + self.timeout);

@@ -1,6 +1,7 @@
 //! The checking stage: gives messages with ids their [verdict](crate::rpc::verdict) once the nodes have answered them.
 //!
-//! Pipelined messages pass through a task, which compares all answered duplicates in one round trip.
+//! The pipelined messages of a publisher pass through a task, which compares all answered duplicates in one round trip.
+//! An outbox has such a task already, and calls [`RoomPublisher::judge_each`] from it.
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -9,9 +10,10 @@ use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, PRODUCER_WINDOW};
 
+use super::outbox::Answer;
 use super::publisher::into_batch_error;
 use crate::message::ack::AckFuture;
-use crate::rpc::verdict::{CheckedAcks, reused_id_error, verdict_on_new_id};
+use crate::rpc::verdict::{CheckedAcks, reused_id_error};
 use crate::{Ack, Comparison, Error, ErrorCode, Message, MessageId, Receipt, RoomPublisher};
 
 /// Maximum number of messages that wait for their verdict. It is what the earlier stages hold, so that only slow
@@ -20,6 +22,13 @@ const UNCHECKED_MAX: usize = 2 * PRODUCER_WINDOW as usize;
 
 /// A future that resolves to the acknowledgement of a message and its verdict.
 pub type CheckedFuture = BoxFuture<'static, Result<(Ack, Option<Comparison>), Error>>;
+
+/// A message with an id that the nodes have answered.
+pub(super) struct Answered {
+    pub id: MessageId,
+    pub message: Message,
+    pub answer: Result<Ack, Error>,
+}
 
 /// A message that was sent, and has no verdict yet.
 pub(super) struct Unchecked {
@@ -47,14 +56,13 @@ impl RoomPublisher {
                 return Ok(CheckedAcks { acks, content: Some(Comparison::Different) });
             }
         };
-        let Some(&first) = acks.first() else { return Ok(CheckedAcks { acks, content: None }) };
+        if !acks.iter().any(|ack| ack.duplicate) {
+            return Ok(CheckedAcks { acks, content: None });
+        }
 
-        let is_skipped = acks.iter().any(|ack| ack.duplicate);
-        let compared = match is_skipped {
-            true => unless_interrupted(Box::pin(self.compare(&[(id.clone(), messages, first)])).await)?
-                .and_then(|mut all| all.pop()),
-            false => None,
-        };
+        let first = acks[0];
+        let compared = unless_interrupted(Box::pin(self.compare(&[(id.clone(), messages, first)])).await)?
+            .and_then(|mut all| all.pop());
         if compared == Some(Comparison::Different) {
             // Another program has begun its batch at the same time, and this call has completed it.
             if acks.iter().any(|ack| !ack.duplicate) {
@@ -63,8 +71,34 @@ impl RoomPublisher {
             let acks = Box::pin(self.keep_first(&id, count)).await?;
             return Ok(CheckedAcks { acks, content: compared });
         }
-        let content = self.conclude(&id, "a message", first.sequence.0, is_skipped, compared)?;
+        let content = self.judge_duplicate(&id, "a message", first.sequence.0, compared)?;
         Ok(CheckedAcks { acks, content })
+    }
+
+    /// Gives messages that each have an id their verdicts, and compares all duplicates among them together.
+    pub(super) async fn judge_each(&self, answered: Vec<Answered>) -> Vec<Answer> {
+        let duplicates = duplicates_among(&answered);
+        let mut compared = match duplicates.is_empty() {
+            true => Ok(None),
+            false => unless_interrupted(Box::pin(self.compare(&duplicates)).await),
+        }
+        .map(|comparisons| comparisons.into_iter().flatten());
+
+        let mut judged = Vec::with_capacity(answered.len());
+        for Answered { id, answer, .. } in answered {
+            judged.push(match (answer, &mut compared) {
+                (Ok(ack), _) if !ack.duplicate => Ok((ack, None)),
+                (Ok(ack), Ok(comparisons)) => self
+                    .judge_duplicate(&id, "a message", ack.sequence.0, comparisons.next())
+                    .map(|content| (ack, content)),
+                (Ok(_), Err(error)) => Err(error.clone()),
+                (Err(error), _) => {
+                    let kept = Box::pin(self.judge_refusal(&id, 1, error)).await;
+                    kept.map(|acks| (acks[0], Some(Comparison::Different)))
+                }
+            });
+        }
+        judged
     }
 
     /// Acts on the refusal of `count` messages under `id`. The nodes refuse other content themselves if it is
@@ -83,22 +117,18 @@ impl RoomPublisher {
         self.acknowledge_as_first(id, count).await.map_err(Error::without_effect)
     }
 
-    /// Returns the verdict on a message or file with an id, and [acts](crate::Client::accept_verdict) on it. `compared`
-    /// is `None` if this device cannot compare a skipped one.
-    pub(crate) fn conclude(
+    /// Returns the verdict on a message or file that the room has skipped, and [acts](crate::Client::accept_verdict) on
+    /// it. `compared` is `None` if this device cannot compare it.
+    pub(crate) fn judge_duplicate(
         &self,
         id: &MessageId,
         what: &str,
         sequence: u64,
-        is_skipped: bool,
         compared: Option<Comparison>,
     ) -> Result<Option<Comparison>, Error> {
-        let content = match is_skipped {
-            true => Some(compared.unwrap_or(Comparison::Unknown)),
-            false => verdict_on_new_id(self.publisher.ids_reach_ms()),
-        };
+        let content = compared.or(Some(Comparison::Unknown));
         let describe = || format!("{} (see sequence {sequence})", self.describe(what));
-        self.client.accept_verdict(self.publisher.room_id(), id, is_skipped, content, describe)
+        self.client.accept_verdict(self.publisher.room_id(), id, content, describe)
     }
 
     fn describe(&self, what: &str) -> String {
@@ -171,28 +201,11 @@ async fn check_in_order(publisher: RoomPublisher, mut queue: mpsc::Receiver<Unch
             answered.push((next, answer));
         }
 
-        let duplicates = duplicates_among(&answered);
-        let mut compared = match duplicates.is_empty() {
-            true => Ok(None),
-            false => unless_interrupted(Box::pin(publisher.compare(&duplicates)).await),
-        }
-        .map(|comparisons| comparisons.into_iter().flatten());
-        for (Unchecked { id, done, verdict, .. }, answer) in answered {
-            let judged = match answer {
-                Ok(ack) => {
-                    let comparison = match &mut compared {
-                        _ if !ack.duplicate => Ok(None),
-                        Ok(comparisons) => Ok(comparisons.next()),
-                        Err(error) => Err(error.clone()),
-                    };
-                    let conclude = |found| publisher.conclude(&id, "a message", ack.sequence.0, ack.duplicate, found);
-                    comparison.and_then(conclude).map(|content| (ack, content))
-                }
-                Err(error) => {
-                    let kept = Box::pin(publisher.judge_refusal(&id, 1, error)).await;
-                    kept.map(|acks| (acks[0], Some(Comparison::Different)))
-                }
-            };
+        let split = |(Unchecked { id, message, done, verdict, .. }, answer)| {
+            (Answered { id, message, answer }, (done, verdict))
+        };
+        let (answered, callers): (Vec<_>, Vec<_>) = answered.into_iter().map(split).unzip();
+        for (judged, (done, verdict)) in publisher.judge_each(answered).await.into_iter().zip(callers) {
             // The caller may have dropped its future.
             if let Ok((_, Some(content))) = judged {
                 let _ = verdict.send(content);
@@ -202,10 +215,10 @@ async fn check_in_order(publisher: RoomPublisher, mut queue: mpsc::Receiver<Unch
     }
 }
 
-fn duplicates_among(answered: &[(Unchecked, Result<Ack, Error>)]) -> Vec<(MessageId, Vec<Message>, Ack)> {
-    let duplicates = answered.iter().filter_map(|(sent, answer)| {
+fn duplicates_among(answered: &[Answered]) -> Vec<(MessageId, Vec<Message>, Ack)> {
+    let duplicates = answered.iter().filter_map(|Answered { id, message, answer }| {
         let ack = answer.as_ref().ok().filter(|ack| ack.duplicate)?;
-        Some((sent.id.clone(), vec![sent.message.clone()], *ack))
+        Some((id.clone(), vec![message.clone()], *ack))
     });
     duplicates.collect()
 }

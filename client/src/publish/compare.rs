@@ -12,12 +12,13 @@ use unibus_proto::v1::{self, FoundId};
 
 use crate::e2e::Sealer;
 use crate::e2e::digest::hash_messages;
-use crate::rpc::verdict::{remembers_ids_of_age, verdict_on_new_id};
 use crate::transport::unary::unary;
 use crate::{Ack, Client, Comparison, Error, ErrorCode, Message, MessageId, Received, RoomPublisher};
 
 /// Number of ranges of sequences that the nodes record for a batch. They list no messages beyond these.
 const LISTED_RUNS_MAX: usize = 64;
+/// Error in milliseconds that a client allows for its estimate of the nodes' clocks.
+const CLOCK_MARGIN_MS: u64 = 1_000;
 
 unary!(read look_up_ids, "MessageService/Publish", v1::PublishRequest, v1::PublishResponse);
 
@@ -157,23 +158,20 @@ impl RoomPublisher {
     }
 
     /// Returns whether the room would skip the message with `id` and those that followed it, if they were published
-    /// before: within a day, or else since the nodes' time `since_ms`. A room forgets its oldest ids first.
+    /// since the nodes' time `since_ms`. A room forgets its oldest ids first.
     ///
     /// Cancel safe.
     ///
     /// ```no_run
     /// # async fn tour(publisher: unibus_client::RoomPublisher) -> Result<(), Box<dyn std::error::Error>> {
-    /// println!("safe to repeat: {}", publisher.recognises_repeat("import/1".into(), None).await?);
+    /// println!("safe to repeat: {}", publisher.recognises_repeat("import/1".into(), 1_800_000_000_000).await?);
     /// # Ok(())
     /// # }
     /// ```
     #[doc(hidden)]
-    pub async fn recognises_repeat(&self, id: MessageId, since_ms: Option<u64>) -> Result<bool, Error> {
-        let reach_ms = self.publisher.ids_reach_ms();
-        let remembers_all = match since_ms {
-            Some(since_ms) => remembers_ids_of_age(reach_ms, self.client.core.cluster_ms().saturating_sub(since_ms)),
-            None => verdict_on_new_id(reach_ms).is_none(),
-        };
+    pub async fn recognises_repeat(&self, id: MessageId, since_ms: u64) -> Result<bool, Error> {
+        let age_ms = self.client.core.cluster_ms().saturating_sub(since_ms);
+        let remembers_all = age_ms.saturating_add(CLOCK_MARGIN_MS) < self.room().id_window_ms;
         Ok(remembers_all || self.find_ids(vec![id]).await?.iter().any(|found| !found.runs.is_empty()))
     }
 

@@ -173,7 +173,6 @@ impl PublisherBuilder {
         let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
-        let ids_reach_ms = Arc::new(AtomicU64::new(room.ids_reach_ms));
         let losses = Arc::new(AtomicU64::new(0));
         let is_retired = Arc::new(AtomicBool::new(false));
         let request_node = Arc::<RequestNode>::default();
@@ -204,7 +203,6 @@ impl PublisherBuilder {
                 first_number,
                 point: shared.clone(),
                 no_space_error: no_space_error.clone(),
-                ids_reach_ms: ids_reach_ms.clone(),
                 losses: losses.clone(),
                 is_retired: is_retired.clone(),
             };
@@ -220,7 +218,6 @@ impl PublisherBuilder {
             is_resumed: self.resume_from.is_some(),
             point: shared,
             no_space_error,
-            ids_reach_ms,
             timeout: self.timeout,
             ttl: self.ttl,
             is_retired,
@@ -255,7 +252,6 @@ pub struct Publisher {
     signer: Option<Box<Signer>>,
     point: Arc<Mutex<ResumePoint>>,
     no_space_error: Arc<Mutex<Option<Error>>>,
-    ids_reach_ms: Arc<AtomicU64>,
     published_before: u64,
     /// The producer sequence number after which this publisher continues; `None` if it sends the messages of earlier
     /// runs again.
@@ -303,11 +299,6 @@ impl Publisher {
     /// Returns the nodes' refusal if a full room or disk is holding the messages back.
     pub(crate) fn no_space_error(&self) -> Option<Error> {
         self.no_space_error.lock().clone()
-    }
-
-    /// Returns the time for which the room remembers every message id, by the nodes' latest answer; 0 if it is unknown.
-    pub(super) fn ids_reach_ms(&self) -> u64 {
-        self.ids_reach_ms.load(Ordering::Relaxed)
     }
 
     /// Returns whether the publisher has failed for good, or its outbox has [given it up](Self::retire).

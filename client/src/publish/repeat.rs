@@ -120,7 +120,7 @@ impl EarlierMessages {
         let why = match content {
             Comparison::Same => return Ok(content),
             Comparison::Unknown if self.is_resumed => {
-                self.client.warn_of_unknown_verdict(self.room, RepeatKey::Producer, true, || what);
+                self.client.warn_of_unknown_verdict(self.room, RepeatKey::Producer, || what);
                 return Ok(content);
             }
             Comparison::Unknown => {

@@ -49,7 +49,7 @@ impl RoomState {
         });
 
         let describe = || format!("a message to {} (the first is still waiting as {name})", self.subject());
-        let content = self.inner.client.accept_verdict(self.room_id(), id, true, duplicate, describe)?;
+        let content = self.inner.client.accept_verdict(self.room_id(), id, duplicate, describe)?;
         let due_ms = waiting.and_then(|entry| entry.due_ms);
         Ok(Written { revision, due_ms, duplicate, content, has_removed_expiry: false })
     }

@@ -19,7 +19,7 @@ use super::{RoomState, StateError, When};
 use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
 use crate::message::publication::millis_rounded_up;
-use crate::rpc::verdict::{reused_id_error, verdict_on_new_id};
+use crate::rpc::verdict::reused_id_error;
 use crate::{Comparison, Error, ErrorCode, Message, MessageId};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
@@ -51,8 +51,7 @@ pub struct Written {
     /// Set if the room already knew the write's [id](Write::id). Nothing has changed then, and the other fields
     /// describe the first put.
     pub duplicate: Option<Comparison>,
-    /// The verdict on a write with an id. It equals `duplicate`, and is also `Unknown` if the write was applied in a
-    /// room that may have forgotten its id early.
+    /// The verdict on a write with an id, which equals `duplicate`.
     pub content: Option<Comparison>,
     /// True if the key had an expiry, which this put has removed. The SDK also raises the warning `EXPIRY_REMOVED`.
     pub has_removed_expiry: bool,
@@ -289,18 +288,14 @@ impl Write {
 }
 
 impl RoomState {
-    /// Returns the verdict on a write of the entry `name` that has an id, and acts on it. `duplicate` is the nodes'
-    /// comparison if they knew the id, and `ids_reach_ms` the time for which they remember every id.
+    /// Acts on the nodes' comparison `duplicate` of a write of the entry `name` that has an id, and returns that verdict.
     fn judge_write(
         &self,
         name: &str,
         id: &MessageId,
         duplicate: Option<Comparison>,
-        ids_reach_ms: u64,
     ) -> Result<Option<Comparison>, Error> {
-        let content = duplicate.or(verdict_on_new_id(ids_reach_ms));
-        let describe = || self.describe_schedule(name);
-        self.inner.client.accept_verdict(self.room_id(), id, duplicate.is_some(), content, describe)
+        self.inner.client.accept_verdict(self.room_id(), id, duplicate, || self.describe_schedule(name))
     }
 
     fn describe_schedule(&self, name: &str) -> String {
@@ -375,7 +370,7 @@ impl IntoFuture for Write {
                         state.warn_of_removed_expiry(&name);
                     }
                     let content = match &id {
-                        Some(id) => state.judge_write(&name, id, duplicate, answer.ids_reach_ms)?,
+                        Some(id) => state.judge_write(&name, id, duplicate)?,
                         None => None,
                     };
                     Ok(Written { revision, due_ms, duplicate, content, has_removed_expiry })

@@ -386,6 +386,9 @@ pub struct RoomRow {
     /// Set if the room is filled from a backup, or was.
     #[prost(message, optional, tag = "45")]
     pub copy: ::core::option::Option<super::super::v1::RoomCopy>,
+    /// Time for which a message id is remembered, in milliseconds; 0 = a day.
+    #[prost(uint64, tag = "46")]
+    pub id_window_ms: u64,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -195,6 +195,11 @@ pub struct RosterEvent {
     /// message of this room, and are given no keys.
     #[prost(bytes = "bytes", repeated, tag = "31")]
     pub ended_devices: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// For create and policy: the time for which the room remembers a message id, from two minutes to a day, in
+    /// milliseconds. A shorter time also applies to the ids that the room has. Not set = as before, at first a day. Nodes
+    /// ignore it below feature level 15.
+    #[prost(uint64, optional, tag = "32")]
+    pub id_window_ms: ::core::option::Option<u64>,
 }
 /// Payload of a Signed of type "room-invitation": signed by the device of an admin of the room. The holder of the
 /// invitation's key may add the user to the room, unless a later event concerns that user or the signer is no longer an
@@ -1146,9 +1151,9 @@ pub struct Room {
     /// The cluster's feature level; 0 from nodes that know no level above 8.
     #[prost(uint32, tag = "17")]
     pub feature_level: u32,
-    /// The room remembers every message id of this many milliseconds: a day, or at least two minutes in a busy room.
+    /// Time for which the room remembers a message id, in milliseconds.
     #[prost(uint64, tag = "18")]
-    pub ids_reach_ms: u64,
+    pub id_window_ms: u64,
     /// Changes when the cluster is restored from a backup or recovered from one node, which may have lost the room's
     /// newest entries; 0 if that has never happened. See RestoreService.
     #[prost(fixed64, tag = "19")]
@@ -4926,7 +4931,7 @@ pub mod upload_change {
 }
 /// An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 /// its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
-/// the same id is refused (ID_REUSED). Room.ids_reach_ms says for how long ids are remembered. Readers do not get ids.
+/// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered. Readers do not get ids.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageId {
     /// 1 to 1,024 bytes. Nodes can read it, also in encrypted rooms.
@@ -5285,11 +5290,6 @@ pub struct PublishResponse {
     /// One for each of the request's `find_ids`, in order.
     #[prost(message, repeated, tag = "20")]
     pub found_ids: ::prost::alloc::vec::Vec<FoundId>,
-    /// If a message of the request has an id: the room's current Room.ids_reach_ms. If that is less than a day, a stored
-    /// message may repeat one whose id the room has forgotten. 0: no message has an id, or the node's version does not
-    /// set this field.
-    #[prost(uint64, tag = "21")]
-    pub ids_reach_ms: u64,
 }
 /// A failed request of a stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15679,9 +15679,6 @@ pub struct WriteStateResponse {
     /// For a key: the time to live in its terms before this request; 0 if there was none.
     #[prost(uint64, tag = "8")]
     pub previous_ttl_ms: u64,
-    /// If the request has an id: the room's current Room.ids_reach_ms.
-    #[prost(uint64, tag = "9")]
-    pub ids_reach_ms: u64,
 }
 /// Requests an entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -16740,6 +16737,10 @@ pub struct PreviewDeletionResponse {
     /// All messages below this sequence are among them.
     #[prost(uint64, tag = "3")]
     pub before_sequence: u64,
+    /// For a change of settings: the age of the room's oldest message id, in milliseconds; 0 if it has none. An id window
+    /// below this age forgets ids.
+    #[prost(uint64, tag = "4")]
+    pub oldest_id_age_ms: u64,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]

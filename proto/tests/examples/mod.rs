@@ -96,6 +96,7 @@ pub fn roster_event() -> RosterEvent {
         invitation: None,
         returning_key: Default::default(),
         ended_devices: Vec::new(),
+        id_window_ms: None,
     }
 }
 

@@ -63,7 +63,6 @@ pub fn answer() -> WriteStateResponse {
         leader: 0,
         duplicate: None,
         previous_ttl_ms: 0,
-        ids_reach_ms: 0,
     }
 }
 

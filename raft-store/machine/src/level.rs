@@ -95,3 +95,5 @@ pub const REOPENED_JOBS_LEVEL: u32 = 15;
 pub const ROOM_COPIES_LEVEL: u32 = 15;
 /// The feature level from which a fetch can carry results, and from which prefetching is safe as every worker's default.
 pub const FETCH_AHEAD_LEVEL: u32 = 15;
+/// The feature level from which a room can choose for how long it remembers message ids.
+pub const ID_WINDOW_LEVEL: u32 = 15;

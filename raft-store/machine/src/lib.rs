@@ -93,6 +93,7 @@ pub use publish::signature::not_signed;
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
 pub use room::action::{Action, Refusal};
 pub use room::capacity::QueueFill;
+pub use room::id_window::id_window_ms;
 pub use room::is_ephemeral;
 pub use room::roster::verify_roster;
 pub use rows::{MemoryRows, Rows, key};

@@ -8,7 +8,7 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures::future::maybe_done;
-use unibus_machine::{AccessTarget, RoomAccess, decide, other_key, takes_guests};
+use unibus_machine::{AccessTarget, RoomAccess, decide, id_window_ms, other_key, takes_guests};
 pub(super) use unibus_machine::{Action, Refusal};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle, RoomId};
@@ -371,7 +371,6 @@ impl<E: Env> Service<E> {
     pub(super) fn describe_room(&self, permit: &Permit) -> Room {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
-        let ids_reach_ms = self.shards().ids_reach_ms(permit.shard, permit.room);
         let history = replica.map(|it| it.view(|machine| machine.history())).unwrap_or_default();
         let row = permit.row.clone();
         Room {
@@ -393,7 +392,7 @@ impl<E: Env> Service<E> {
             keyrings: uses_keyrings(&permit.row),
             guests: takes_guests(&permit.row),
             feature_level: self.shards().served_level(),
-            ids_reach_ms,
+            id_window_ms: id_window_ms(&permit.row),
             history,
         }
     }

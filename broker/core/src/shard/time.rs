@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::{GroupId, NodeId, RoomId};
+use unibus_proto::id::{GroupId, NodeId};
 use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::mutants;
 use unibus_trust::mutants::{EXPIRED_DELIVERED, SLOWER_CLOCK_STARTS};
@@ -44,14 +44,6 @@ impl<E: Env> Shards<E> {
     /// due times use this time instead of the node's own clock.
     pub fn log_time_now(&self, group: GroupId) -> u64 {
         self.slot(group).map_or(0, |slot| slot.clock.estimate(self.inner.env.clock().since_boot()))
-    }
-
-    /// Returns for how long `room`, which is in `shard`, remembers every message id, in milliseconds; 0 if unknown.
-    pub(crate) fn ids_reach_ms(&self, shard: GroupId, room: RoomId) -> u64 {
-        let Ok(replica) = self.group(shard) else { return 0 };
-        // Just after a start, the estimate still counts from 0.
-        let now_ms = self.log_time_now(shard);
-        replica.view(|machine| machine.ids_reach_ms(room, now_ms.max(machine.log_time())))
     }
 
     /// Returns the log time by which this node decides whether a message has expired, in Unix milliseconds.

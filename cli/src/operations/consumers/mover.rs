@@ -87,9 +87,9 @@ impl<'a> DeadLetterMover<'a> {
 
     /// Publishes a dead letter to the destination room.
     ///
-    /// The idempotency key includes the time at which the message failed. Repeating the command within a day therefore
-    /// stores no duplicate, but a message that fails again can be moved again. If that time is unknown, no key is used,
-    /// because a duplicate is better than a loss.
+    /// The idempotency key includes the time at which the message failed. Repeating the command within the id window
+    /// therefore stores no duplicate, but a message that fails again can be moved again. If that time is unknown, no key is
+    /// used, because a duplicate is better than a loss.
     async fn publish_dead_letter(
         &mut self,
         found: DeadLetter,

@@ -2,12 +2,10 @@
 //!
 //! - [`room`] has the state of a room that all requests share.
 //! - [`writer`] publishes messages, [`tail`] subscribes to them, and [`entry`] renders them.
-//! - [`once`] publishes under an idempotency key, which [`keys`] records in a [`key_file`].
+//! - [`once`] publishes under an idempotency key.
 //! - [`state`] has the keys, locks and schedules.
 
 pub mod entry;
-mod key_file;
-pub mod keys;
 pub mod once;
 pub mod room;
 pub mod state;

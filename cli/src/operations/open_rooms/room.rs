@@ -13,12 +13,11 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 
 use super::entry::Entry;
-use super::keys::{IdempotencyKeys, TokenBucket};
 use super::once::IdempotencyKey;
 use super::state::OpenState;
 use super::tail::SharedSubscription;
 use super::writer::Published;
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::Result;
 use crate::session::During;
 
 /// Number of open rooms beyond which the least recently used idle room is closed.
@@ -32,7 +31,6 @@ const LOOKUP_LIFETIME: Duration = Duration::from_secs(1);
 /// A cache of the rooms that a server's requests have used.
 pub struct Rooms {
     pub(super) bus: Unibus,
-    keys: Option<IdempotencyKeys>,
     open: Mutex<BTreeMap<RoomId, CacheEntry>>,
 }
 
@@ -57,11 +55,8 @@ pub struct Room {
     reader: Reader,
     /// The cached workers of earlier requests, by consumer name. They have already loaded the room's keys and members.
     pub workers: Mutex<BTreeMap<ConsumerName, Jobs>>,
-    /// The gate's database of idempotency keys. `None` if only the nodes remember those keys.
-    pub(super) keys: Option<IdempotencyKeys>,
-    pub(super) recorded_id_budget: TokenBucket,
     /// The id of the cluster's latest restore, as seen when the room was last looked up.
-    pub(super) history: AtomicU64,
+    history: AtomicU64,
     pub(super) tail: tokio::sync::Mutex<Weak<SharedSubscription>>,
     /// True if any lookup has found the room to be encrypted.
     pub(super) is_encrypted: AtomicBool,
@@ -81,12 +76,7 @@ pub struct Page {
 impl Rooms {
     /// Creates an empty cache of rooms on `bus`.
     pub fn new(bus: Unibus) -> Self {
-        Self { bus, keys: None, open: Mutex::default() }
-    }
-
-    /// Sets the database that also records idempotency keys, for rooms that get more keys than the nodes can remember.
-    pub fn with_idempotency_keys(self, keys: Option<IdempotencyKeys>) -> Self {
-        Self { keys, ..self }
+        Self { bus, open: Mutex::default() }
     }
 
     /// Returns the open room with this subject. The lookup may be up to a second old.
@@ -114,16 +104,7 @@ impl Rooms {
         messages: Vec<Message>,
         ttl: Option<Duration>,
     ) -> Result<Published> {
-        let room = self.get(subject).await?;
-        let published = room.publish_once(key, messages.clone(), ttl).await;
-        let is_gone = |failure: &Failure| {
-            matches!(failure.code.parse(), Ok(ErrorCode::RoomClosed | ErrorCode::RoomNotFound | ErrorCode::IdReused))
-        };
-        if !published.as_ref().map_or_else(is_gone, |published| published.first.duplicate) {
-            return published;
-        }
-        let current = self.get_fresh(subject).await?;
-        if current.id == room.id { published } else { current.publish_once(key, messages, ttl).await }
+        self.get(subject).await?.publish_once(key, messages, ttl).await
     }
 
     async fn get_with_max_lookup_age(&self, subject: &Subject, lookup_lifetime: Duration) -> Result<Arc<Room>> {
@@ -147,8 +128,6 @@ impl Rooms {
             id,
             reader: self.bus.reader(),
             workers: Mutex::default(),
-            keys: self.keys.clone(),
-            recorded_id_budget: TokenBucket::for_recorded_ids(),
             history: AtomicU64::new(found.history),
             tail: tokio::sync::Mutex::default(),
             is_encrypted: AtomicBool::default(),

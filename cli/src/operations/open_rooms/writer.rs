@@ -29,9 +29,8 @@ impl Published {
     pub fn with_content(&self, mut answer: Value) -> Value {
         if let Some(content) = self.content {
             answer["content"] = content.as_str().into();
-            let is_skipped = self.first.duplicate || self.last.duplicate;
-            let found = RepeatKey::IdempotencyKey.warning("the message", is_skipped, content);
-            if let Some(found) = found.filter(|_| !(is_skipped && self.keeps_first)) {
+            let found = RepeatKey::IdempotencyKey.warning("the message", content);
+            if let Some(found) = found.filter(|_| !self.keeps_first) {
                 warning::attach(&mut answer, "warnings", &[found]);
             }
         }

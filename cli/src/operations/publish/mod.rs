@@ -185,7 +185,7 @@ pub enum InputEnd {
     TooLong { line: u64, bytes: u64 },
     /// The producer's name is known, and the messages of its earlier run cannot be compared with the input.
     Uncompared(Failure),
-    /// The room has forgotten ids that an earlier run may have used.
+    /// The room has forgotten ids that the resumed run may have used.
     IdsForgotten,
     /// The input is invalid.
     Bad(Failure),
@@ -266,7 +266,7 @@ impl PublishRun {
         let mut tally = self.tally.lock();
         match compared {
             Ok(content) => {
-                tally.add_verdict(line, true, Some(content));
+                tally.add_verdict(line, Some(content));
                 None
             }
             Err(error) if error.code == ErrorCode::IdReused => {
@@ -281,12 +281,11 @@ impl PublishRun {
         }
     }
 
-    /// Returns `Some` if the run must not begin at `line`, because an earlier run may have stored that line under an id
-    /// which the room has forgotten.
+    /// Returns `Some` if the run must not begin at `line`, because the resumed run may have stored that line under an
+    /// id which the room has forgotten.
     async fn check_ids_are_remembered(&self, line: u64) -> Option<InputEnd> {
-        // A single message is most likely new, and a busy room must accept it.
-        let id = self.input.id.as_ref().filter(|_| self.input.lines || self.input.resume.is_some())?;
-        let since_ms = self.input.resumed_ids().map(|progress| progress.since_ms);
+        let id = self.input.id.as_ref()?;
+        let since_ms = self.input.resumed_ids()?.since_ms;
         match self.publisher.recognises_repeat(self.input.id_of_line(id, line), since_ms).await {
             Ok(true) => None,
             Ok(false) => Some(InputEnd::IdsForgotten),
@@ -402,7 +401,7 @@ async fn collect_acknowledgements(
                 if failure.is_none() {
                     tally.advance(line, &ack);
                 }
-                tally.add_verdict(line, ack.duplicate, content);
+                tally.add_verdict(line, content);
             }
             Err(error) => {
                 tally.lock().failed_lines.failed(line, internal::last_code(&error), error.outcome);

@@ -44,8 +44,6 @@ pub struct Tally {
     pub different: LineCount,
     /// The input lines that were skipped, and could not be compared with the stored messages.
     pub not_compared: LineCount,
-    /// The input lines that were stored, although the room may have forgotten their ids.
-    pub perhaps_repeated: LineCount,
 }
 
 /// A count of input lines, with the line number of the first one.
@@ -62,7 +60,7 @@ impl LineCount {
     }
 
     /// Adds the warning that these lines have the verdict `Unknown`.
-    fn warn(self, summary: Summary, is_skipped: bool, input: &PublishOptions) -> Summary {
+    fn warn(self, summary: Summary, input: &PublishOptions) -> Summary {
         let Some(first) = self.first else { return summary };
         let what = match self.count - 1 {
             _ if !input.lines => "the message".into(),
@@ -70,7 +68,7 @@ impl LineCount {
             more => format!("line {first} (like {} more)", thousands(more)),
         };
         let key = if input.id.is_some() { RepeatKey::Id } else { RepeatKey::Producer };
-        key.warning(&what, is_skipped, Comparison::Unknown).into_iter().fold(summary, Summary::warn)
+        key.warning(&what, Comparison::Unknown).into_iter().fold(summary, Summary::warn)
     }
 }
 
@@ -117,12 +115,11 @@ impl Tally {
     }
 
     /// Counts the SDK's verdict on the message of an input line.
-    pub fn add_verdict(&mut self, line: u64, is_skipped: bool, content: Option<Comparison>) {
+    pub fn add_verdict(&mut self, line: u64, content: Option<Comparison>) {
         match content {
             None | Some(Comparison::Same) => {}
             Some(Comparison::Different) => self.different.add(line),
-            Some(_) if is_skipped => self.not_compared.add(line),
-            Some(_) => self.perhaps_repeated.add(line),
+            Some(_) => self.not_compared.add(line),
         }
     }
 
@@ -259,9 +256,8 @@ impl Report {
             summary = summary.hint(tally.words());
         }
         if !input.keeps_first {
-            summary = tally.not_compared.warn(summary, true, input);
+            summary = tally.not_compared.warn(summary, input);
         }
-        summary = tally.perhaps_repeated.warn(summary, false, input);
         if let in_doubt @ 1.. = self.in_doubt() {
             summary = summary.hint(format!(
                 "not acknowledged before the interruption, but perhaps stored: {}",
@@ -349,15 +345,10 @@ fn forgotten_ids_error(input: &PublishOptions) -> Failure {
             "find the first missing line ({line} or later) with `unibusctl sub {subject} --from earliest --until-end`, \
              and publish with --from-line instead of --id and --resume"
         ),
-        Some(_) => format!(
+        _ => format!(
             "look for the message with `unibusctl sub {subject} --from earliest --until-end`, and publish it without \
              --resume if it is missing"
         ),
-        None => {
-            "continue a failed run with the --resume command that it has printed; publish new input with --producer \
-                 NAME instead of --id, which works in a room with any number of ids"
-                .into()
-        }
     };
     let message = "the room has forgotten ids that an earlier run may have used, so messages could be stored twice; \
                    nothing was stored";

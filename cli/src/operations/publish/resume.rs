@@ -10,7 +10,7 @@ use unibus_client::ResumePoint;
 pub enum Resume {
     /// The nodes have counted the messages of the run's producer.
     Producer(ResumePoint),
-    /// The run had `--id`. A long input makes the room forget the ids of its first lines, so the point skips them.
+    /// The run had `--id`. A long run can outlast the room's id window, so the point skips the lines that are stored.
     Ids(IdProgress),
 }
 

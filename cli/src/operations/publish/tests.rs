@@ -75,14 +75,13 @@ fn lost_answer_of_this_run_is_no_earlier_run() {
 }
 
 #[test]
-fn a_stored_line_without_a_check_is_not_counted_as_dropped() {
+fn skipped_lines_are_counted_by_their_verdict() {
     let mut tally = Tally::default();
-    tally.add_verdict(1, true, Some(Comparison::Same));
-    tally.add_verdict(2, true, Some(Comparison::Different));
-    tally.add_verdict(3, true, Some(Comparison::Unknown));
-    (4..=5).for_each(|line| tally.add_verdict(line, false, Some(Comparison::Unknown)));
-    tally.add_verdict(6, false, None);
-    assert_eq!([tally.different.count, tally.not_compared.count, tally.perhaps_repeated.count], [1, 1, 2]);
+    tally.add_verdict(1, Some(Comparison::Same));
+    tally.add_verdict(2, Some(Comparison::Different));
+    (3..=4).for_each(|line| tally.add_verdict(line, Some(Comparison::Unknown)));
+    tally.add_verdict(5, None);
+    assert_eq!([tally.different.count, tally.not_compared.count], [1, 2]);
 }
 
 fn sent(nodes: u32) -> Ack {

@@ -89,8 +89,8 @@ impl Scheduled {
     fn warnings(&self) -> Vec<Warning> {
         let is_skipped = self.written.duplicate.is_some();
         let mut warnings = if is_skipped { Vec::new() } else { self.warnings.clone() };
-        let verdict = self.written.content.filter(|_| !(is_skipped && self.keeps_first));
-        warnings.extend(verdict.and_then(|content| RepeatKey::Id.warning("the message", is_skipped, content)));
+        let verdict = self.written.content.filter(|_| !self.keeps_first);
+        warnings.extend(verdict.and_then(|content| RepeatKey::Id.warning("the message", content)));
         warnings
     }
 

@@ -103,9 +103,7 @@ pub struct PubArgs {
     /// --keep-first. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. Ids are not
     /// encrypted, so the nodes can read them.
     ///
-    /// A room remembers an id for a day; if it receives more than 250,000 ids a day, it remembers each for at least two
-    /// minutes. The command then warns that a stored message may be a repetition, and refuses --lines whose first id the
-    /// room does not know. Use --producer for such a room, and for a long input.
+    /// A room remembers an id for a day, unless it has a shorter window (`room update --id-window`).
     ///
     /// With --in or --at, repeating the command does not schedule the message again, even if it has been published or
     /// cancelled in the meantime. The ids of delayed messages are separate from those of messages that are published

@@ -36,6 +36,8 @@ pub struct Creation {
     pub keyrings: bool,
     /// Whether users with a publish grant may write to the room as guests.
     pub guests: bool,
+    /// The time for which the room remembers a message id, in milliseconds, if the event states one.
+    pub id_window_ms: Option<u64>,
     /// The creator, who is the first admin.
     pub creator: Handle,
     /// SHA-256 of the creator's user key.
@@ -55,6 +57,7 @@ impl Creation {
             until_acked: self.until_acked,
             keyrings: self.keyrings,
             guests: self.guests,
+            id_window_ms: self.id_window_ms.unwrap_or_default(),
             roster_hash: Bytes::copy_from_slice(&self.hash),
             created_ms,
             members: 1,
@@ -98,11 +101,12 @@ impl RosterChange {
             RosterEffect::Role { was, role, .. } => {
                 room.admins = room.admins + u32::from(role == RoomRole::Admin) - u32::from(was == RoomRole::Admin);
             }
-            RosterEffect::Policy { policy, until_acked, keyrings, guests } => {
+            RosterEffect::Policy { policy, until_acked, keyrings, guests, id_window_ms } => {
                 room.policy = Some(policy);
                 room.until_acked = until_acked.unwrap_or(room.until_acked);
                 room.keyrings = keyrings.unwrap_or(room.keyrings);
                 room.guests = guests.unwrap_or(room.guests);
+                room.id_window_ms = id_window_ms.unwrap_or(room.id_window_ms);
                 // The current keys were shared under the earlier policy.
                 room.epoch += 1;
             }
@@ -150,6 +154,8 @@ pub enum RosterEffect {
         keyrings: Option<bool>,
         /// Whether the room takes guests from now on. `None` leaves this setting unchanged.
         guests: Option<bool>,
+        /// The time for which the room remembers a message id, in milliseconds. `None` leaves this setting unchanged.
+        id_window_ms: Option<u64>,
     },
     /// Removes the room.
     Close,
@@ -187,6 +193,7 @@ pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> 
         until_acked: document.until_acked(),
         keyrings: document.keyrings(),
         guests: document.guests(),
+        id_window_ms: document.id_window_ms,
         creator,
         fingerprint,
         device,
@@ -329,6 +336,7 @@ fn validate_event_effect(facts: &dyn RoomFacts, event: &RosterEvent) -> Result<R
                 until_acked: event.until_acked,
                 keyrings: event.keyrings,
                 guests: event.guests,
+                id_window_ms: event.id_window_ms,
             })
         }
         RosterOp::Add => validate_member_addition(facts, event),

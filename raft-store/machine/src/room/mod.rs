@@ -10,6 +10,7 @@ pub(crate) mod copy;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;
+pub(crate) mod id_window;
 mod preview;
 pub(crate) mod purge;
 pub(crate) mod retention;
@@ -31,7 +32,7 @@ use crate::consumer::filter;
 use crate::e2e::keyring::invitees;
 use crate::event::Event;
 use crate::key::Key;
-use crate::level::{GUESTS_LEVEL, KEY_ENDS_LEVEL};
+use crate::level::{GUESTS_LEVEL, ID_WINDOW_LEVEL, KEY_ENDS_LEVEL};
 use crate::room::roster::verify_roster;
 use crate::room::timeline::Appender;
 use crate::rows::{self, Rows};
@@ -61,6 +62,9 @@ pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<Com
     row.until_acked &= create.until_acked;
     row.keyrings &= step.has_keyrings_level();
     row.guests &= step.group.feature_level >= GUESTS_LEVEL;
+    if step.group.feature_level < ID_WINDOW_LEVEL {
+        row.id_window_ms = 0;
+    }
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
     let sequence = append_roster_event(step, room, &mut row, 0, event, actor);
@@ -85,10 +89,11 @@ pub(crate) fn append_roster(step: &mut Step<'_>, append: RosterAppend) -> Result
         RosterCheck::Known(sequence) => sequence,
         RosterCheck::Next(mut change) => {
             // Replicas of older versions ignore the settings that they do not know.
-            if let RosterEffect::Policy { until_acked, keyrings, guests, .. } = &mut change.effect {
+            if let RosterEffect::Policy { until_acked, keyrings, guests, id_window_ms, .. } = &mut change.effect {
                 *until_acked = until_acked.filter(|_| append.until_acked);
                 *keyrings = keyrings.filter(|_| step.has_keyrings_level());
                 *guests = guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL);
+                *id_window_ms = id_window_ms.filter(|_| step.group.feature_level >= ID_WINDOW_LEVEL);
             }
             apply_roster_change(step, change, event, actor)
         }

@@ -65,6 +65,7 @@ fn count_deleted(
         messages: messages + files::count_files_without_message_below(rows, id, floor),
         unfinished: sweep::count_unfinished_jobs(rows, (id, room), &ranges),
         before_sequence: floor,
+        ..PreviewDeletionResponse::default()
     }
 }
 

@@ -16,6 +16,7 @@ mod doubt;
 mod files;
 mod filters;
 mod gaps;
+mod id_window;
 mod ids;
 mod invitations;
 mod jobs;

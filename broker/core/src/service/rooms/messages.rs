@@ -146,10 +146,6 @@ impl<E: Env> Service<E> {
             self.shards().check_clocks_allow_duration(permit.shard, retention.max_age_ms)?;
             ttl_ms = ttl_ms.saturating_add(self.shards().check_clocks_allow_duration(permit.shard, ttl_ms)?);
         }
-        let ids_reach_ms = match request.messages.iter().any(|message| message.id.is_some()) {
-            true => self.shards().ids_reach_ms(permit.shard, room),
-            false => 0,
-        };
         let group = PublishGroup {
             room_id: request.room_id,
             user: user.to_string(),
@@ -178,7 +174,6 @@ impl<E: Env> Service<E> {
                 time_ms: published.at_ms,
                 leader: published.leader.map_or(0, |leader| leader.0),
                 voters: published.voters,
-                ids_reach_ms,
                 ..PublishResponse::default()
             })
         };

@@ -24,6 +24,8 @@ mod succession;
 mod usage;
 pub(super) mod workers;
 
+use std::time::Duration;
+
 use prost::Message;
 use unibus_machine::verify_roster;
 use unibus_proto::code::ErrorCode;
@@ -37,6 +39,7 @@ use unibus_proto::v1::{
     GetRoomResponse, ListMembersRequest, ListMembersResponse, ListRoomsRequest, ListRoomsResponse, ReadRosterRequest,
     ReadRosterResponse, Room, RoomMember, RoomPolicy, RosterEvent, RosterOp, Signed,
 };
+use unibus_proto::validate::check_id_window;
 use unibus_raft_store::env::Env;
 use unibus_trust::{RosterCheck, uses_keyrings, verify_create};
 
@@ -58,6 +61,7 @@ impl<E: Env> Service<E> {
         let creation = verify_create(self.inner.parts.identity.cluster, event, actor)?;
         self.check_caller_is_event_author(caller, &creation.creator, creation.device.id, actor).await?;
         check_queue_is_stored(&creation.policy, creation.until_acked)?;
+        check_chosen_id_window(&creation.policy, creation.id_window_ms)?;
         let created = self.run_room_creation(creation.room, &creation.subject, event, actor).await?;
         let permit = self.permit(caller, &RoomLookup::Id(creation.room), Action::Read).await?;
         Ok(CreateRoomResponse { room: Some(self.describe_room(&permit)), created })
@@ -208,6 +212,7 @@ impl<E: Env> Service<E> {
         }
         if let Some(policy) = &document.policy {
             check_queue_is_stored(policy, document.until_acked())?;
+            check_chosen_id_window(policy, document.id_window_ms)?;
         }
         let append = RosterAppend { event: Some(event.clone()), actor: Some(actor.clone()), until_acked: true };
         let sequence = match self.shards().propose_and_see(shard, Command::RosterAppend(append)).await? {
@@ -308,4 +313,10 @@ fn check_queue_is_stored(policy: &RoomPolicy, until_acked: bool) -> Outcome<()> 
         ));
     }
     Ok(())
+}
+
+/// Validates the id window of a roster event, if the event has one.
+fn check_chosen_id_window(policy: &RoomPolicy, id_window_ms: Option<u64>) -> Outcome<()> {
+    let Some(id_window_ms) = id_window_ms else { return Ok(()) };
+    Ok(check_id_window(Duration::from_millis(id_window_ms), policy.persist)?)
 }

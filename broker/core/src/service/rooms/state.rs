@@ -46,8 +46,7 @@ impl<E: Env> Service<E> {
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
         let duration_ms = if request.keep_expiry { 0 } else { terms.map_or(0, duration_ms_of) };
         let lag_ms = self.shards().check_clocks_allow_duration(shard, duration_ms)?;
-        let has_id = request.id.is_some();
-        if has_id {
+        if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
             self.check_message_ids_allowed(&permit)?;
@@ -71,8 +70,7 @@ impl<E: Env> Service<E> {
             self.shards().start_state_deadline_timer(shard).ok();
         }
         let leader = self.shards().group(shard)?.leader().map_or(0, |leader| leader.0);
-        let ids_reach_ms = if has_id { self.shards().ids_reach_ms(shard, room) } else { 0 };
-        Ok(WriteStateResponse { leader, ids_reach_ms, ..answer })
+        Ok(WriteStateResponse { leader, ..answer })
     }
 
     /// Extends the time to live of a held lock.

@@ -201,7 +201,6 @@ fn publish_report_json(report: &Report, args: &PubArgs) -> Value {
         "known": tally.known,
         "different": tally.different.count,
         "not_compared": tally.not_compared.count,
-        "perhaps_repeated": tally.perhaps_repeated.count,
         "in_doubt": report.in_doubt(),
         "bytes": tally.bytes,
         "voters": tally.voters,

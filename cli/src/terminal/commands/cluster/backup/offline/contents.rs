@@ -8,7 +8,7 @@ use prost::Message as _;
 use unibus_host::backup::{BackupDir, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::ordinal;
-use unibus_machine::{Machine, takes_guests};
+use unibus_machine::{Machine, id_window_ms, takes_guests};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
 use unibus_proto::row::RoomRow;
@@ -213,6 +213,7 @@ fn describe_room(
         until_acked: row.until_acked,
         keyrings: uses_keyrings(row),
         guests: takes_guests(row),
+        id_window_ms: id_window_ms(row),
         ..Room::default()
     }
 }
