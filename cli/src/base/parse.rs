@@ -11,6 +11,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
+use unibus_proto::validate::check_id_window;
 
 /// Where in a room a subscription or a consumer starts to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +157,13 @@ pub fn retain_age(text: &str) -> Result<u64, String> {
         "none" => Ok(0),
         _ => Ok(positive_duration(text)?.as_millis() as u64),
     }
+}
+
+/// Parses the time for which a stored room remembers message ids, such as `10m`.
+pub fn id_window(text: &str) -> Result<Duration, String> {
+    let window = positive_duration(text)?;
+    check_id_window(window, true).map_err(|reject| reject.message)?;
+    Ok(window)
 }
 
 /// Parses a maximum size for retention, such as `64MiB`, into bytes. `none` gives 0, which means no limit.

@@ -204,3 +204,27 @@ fn two_users_delay_messages_under_the_same_id() {
     let listed = node.ok("schedule list plain --bodies");
     assert!(listed.contains("first") && listed.contains("second"), "{listed}");
 }
+
+#[test]
+fn the_id_window_is_set_by_commands_and_files_and_outlasts_other_changes() {
+    let node = Node::start();
+    let window_ms = |room: &str| json(&node, &format!("room info {room}"))["id_window_ms"].as_u64();
+    node.ok("room create day && u room create short --id-window 10m && u room create live --ephemeral");
+    assert_eq!(["day", "short", "live"].map(window_ms), [Some(86_400_000), Some(600_000), None]);
+
+    for refused in ["short --id-window 119s", "short --id-window 25h", "short --id-window none", "live --id-window 1h"]
+    {
+        assert_ne!(node.shell(&format!("u room update {refused}")).code, Some(0), "{refused}");
+    }
+    node.ok("room update short --retain-age 7d");
+    assert_eq!(window_ms("short"), Some(600_000));
+
+    // The change forgets no id, so it needs no confirmation.
+    node.ok("pub day paid --id 1 && u room update day --id-window 2m");
+    assert_eq!(json(&node, "pub day paid --id 1")["known"], 1);
+
+    let applied = node.ok(r#"apply <(echo 'rooms.day.id_window = "1d"')"#);
+    assert_eq!(applied, "~ room day: everything, ids for 1d\n");
+    let exported = node.ok("export");
+    assert_eq!(exported.lines().filter(|line| line.contains("id_window")).collect::<Vec<_>>(), ["id_window = \"10m\""]);
+}

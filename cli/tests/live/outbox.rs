@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use unibus_client::state::StateError;
-use unibus_client::{ErrorCode, Message, Received, Unibus};
+use unibus_client::{ErrorCode, Message, MessageId, Received, Unibus};
 
 use super::bus::{PATIENCE, with_bus};
 use crate::node::Node;
@@ -54,6 +54,38 @@ fn messages_with_any_times_to_live_keep_their_order_and_share_a_producer() {
             assert_eq!(found, lasting, "{room}");
             let producers: BTreeSet<_> = stored(&bus, room).await.iter().map(|message| message.producer).collect();
             assert_eq!(producers.len(), 1, "{room}");
+        }
+    });
+}
+
+#[test]
+fn queued_messages_with_ids_each_get_their_own_verdict() {
+    with_bus(async |node, bus| {
+        for room in rooms(node) {
+            let outbox = bus.outbox(room).unwrap();
+            let first = outbox.send(Message::new("paid").with_id("known")).await.unwrap().sequence;
+
+            let mut answers = Vec::new();
+            for round in 0..20 {
+                let messages = [
+                    Message::new("paid").with_id("known"),
+                    Message::new("new").with_id(format!("new {round}")),
+                    Message::new("other").with_id("known"),
+                    Message::new("other").with_id(MessageId::new("known").keep_first()),
+                    Message::new("without").into(),
+                ];
+                for message in messages {
+                    answers.push(outbox.enqueue(message).await);
+                }
+            }
+
+            let mut found = Vec::new();
+            for answer in answers {
+                found.push(answer.await.map(|ack| ack.duplicate.then_some(ack.sequence)).map_err(|error| error.code));
+            }
+            let expected = [Ok(Some(first)), Ok(None), Err(ErrorCode::IdReused), Ok(Some(first)), Ok(None)];
+            assert_eq!(found, expected.repeat(20), "{room}");
+            assert_eq!(bodies(&bus, room).await[1..], ["new", "without"].repeat(20), "{room}");
         }
     });
 }

@@ -305,3 +305,14 @@ def test_the_batch_of_the_guide_stores_messages_and_files(plain: Room) -> None:
     asyncio.run(asyncio.wait_for(store_all(), TIMEOUT))
 
     assert rows == [b"message", b"file"]
+
+
+def test_a_program_chooses_the_id_window_of_its_room(bus: unibus.sync.Bus) -> None:
+    room = bus.ensure_room("test.window", id_window=600)
+
+    assert json.loads(ctl("room", "info", room.subject, "--json"))["id_window_ms"] == 600_000
+    assert bus.ensure_room(room.subject).subject == bus.ensure_room(room.subject, id_window=600).subject
+    with raises("ALREADY_EXISTS", "--id-window 120000ms"):
+        bus.ensure_room(room.subject, id_window=120)
+    with raises("INVALID", "expected 2 minutes to 24 hours"):
+        bus.ensure_room(room.subject, id_window=119)

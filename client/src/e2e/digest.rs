@@ -37,6 +37,7 @@ pub(crate) fn hash_messages(messages: &[Message]) -> ContentHash {
 }
 
 /// Computes the digests with which the nodes detect that a message id is reused for different content in one room.
+#[derive(Clone)]
 pub(crate) enum Digester {
     /// For a plaintext room: all publishers compute the same digest.
     Public,
@@ -65,8 +66,11 @@ impl Digester {
             Self::Secret(key) => {
                 // Both cover the id, so that nodes cannot tell that two ids have equal content.
                 let mac = |label: &[u8], content: &[u8]| {
-                    let input = [label, content, &[id.0.room_wide.into()], id.0.text.as_bytes()].concat();
-                    truncated(hmac::sign(key, &input).as_ref())
+                    let mut mac = hmac::Context::with_key(key);
+                    for part in [label, content, &[id.0.room_wide.into()], id.0.text.as_bytes()] {
+                        mac.update(part);
+                    }
+                    truncated(mac.sign().as_ref())
                 };
                 Some(ContentDigest { key_tag: mac(b"tag", &[]), value: mac(b"value", content) })
             }

@@ -9,7 +9,7 @@ use unibus_proto::v1::Upload;
 use super::publisher::{await_all_stored, into_batch_error};
 use super::queue::Series;
 use crate::e2e::AckFuture;
-use crate::e2e::digest::{ContentHash, hash_messages};
+use crate::e2e::digest::{ContentHash, Digester, hash_messages};
 use crate::message::outgoing::Outgoing;
 use crate::rpc::verdict::CheckedAcks;
 use crate::{Ack, Error, Message, MessageId, RoomPublisher};
@@ -43,16 +43,23 @@ impl RoomPublisher {
     ) -> Result<Vec<AckFuture>, Error> {
         self.publisher.require_message_id_support()?;
         let digester = self.digester().await;
-        let outgoing = |(id, message): (MessageId, Message)| {
-            let id = match self.sealer {
-                Some(_) => digester.attach(id, &hash_messages(slice::from_ref(&message))),
-                // The nodes compare plaintext themselves.
-                None => id,
-            };
-            Outgoing::from((id, message))
-        };
-        let messages = messages.into_iter().map(outgoing).collect();
+        let messages = messages.into_iter().map(|(id, message)| self.with_digest(&digester, id, message)).collect();
         self.submit_outgoing(messages, series).await
+    }
+
+    /// Prepares a single message with an id for the pipeline.
+    pub(super) async fn identify(&self, id: MessageId, message: Message) -> Result<Outgoing, Error> {
+        self.publisher.require_message_id_support()?;
+        Ok(self.with_digest(&self.digester().await, id, message))
+    }
+
+    fn with_digest(&self, digester: &Digester, id: MessageId, message: Message) -> Outgoing {
+        let id = match self.sealer {
+            Some(_) => digester.attach(id, &hash_messages(slice::from_ref(&message))),
+            // The nodes compare plaintext themselves.
+            None => id,
+        };
+        Outgoing::from((id, message))
     }
 
     /// Like [`send_with_id`](Self::send_with_id), for any number of messages under one id. The room stores each of them

@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{join, ready};
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use unibus_macros::compiled_once;
 use unibus_proto::code::Outcome;
-use unibus_proto::limits::BATCH_BYTES_MAX;
+use unibus_proto::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use unibus_proto::v1::Room;
 
-use super::checking::CheckedFuture;
+use super::checking::{Answered, CheckedFuture};
 use super::pending::PendingPublishes;
 use crate::bus::closing::{Closing, Participant, Unfinished};
 use crate::bus::{Unibus, parse_subject};
@@ -299,7 +299,62 @@ struct OutboxTask {
 struct SentMessage {
     message: QueuedMessage,
     queued_at: Duration,
-    answer: Result<CheckedFuture, Error>,
+    /// The content as it was sent, if the message has an id and its answer comes without a verdict.
+    unjudged: Option<Message>,
+    answer: CheckedFuture,
+}
+
+/// The answers to the messages that were given to a publisher, in order and with their verdicts.
+struct Answers<'a> {
+    publisher: &'a RoomPublisher,
+    unanswered: mpsc::UnboundedReceiver<SentMessage>,
+    /// A message that was taken from `unanswered`, and precedes the others there.
+    oldest: Option<SentMessage>,
+    /// Messages that have got their verdicts together with an earlier one.
+    judged: VecDeque<(SentMessage, Answer)>,
+}
+
+impl Answers<'_> {
+    async fn next(&mut self) -> Option<(SentMessage, Answer)> {
+        if self.judged.is_empty() {
+            let mut sent = match self.oldest.take() {
+                Some(sent) => sent,
+                None => self.unanswered.recv().await?,
+            };
+            let answer = (&mut sent.answer).await;
+            // A message that was stored has no verdict, so a new id costs nothing here.
+            if sent.unjudged.is_none() || answer.as_ref().is_ok_and(|(ack, _)| !ack.duplicate) {
+                return Some((sent, answer));
+            }
+            Box::pin(self.judge_from(sent, answer)).await;
+        }
+        self.judged.pop_front()
+    }
+
+    /// Gives `first` its verdict, and also the messages with ids after it that are answered already, because the
+    /// duplicates among them share one round trip.
+    async fn judge_from(&mut self, first: SentMessage, answer: Answer) {
+        let mut all = vec![(first, answer)];
+        while all.len() < BATCH_MESSAGES_MAX
+            && let Ok(mut next) = self.unanswered.try_recv()
+        {
+            let answer = if next.unjudged.is_some() { (&mut next.answer).now_or_never() } else { None };
+            let Some(answer) = answer else {
+                self.oldest = Some(next);
+                break;
+            };
+            all.push((next, answer));
+        }
+
+        let split = |(mut sent, answer): (SentMessage, Answer)| {
+            let id = sent.message.draft.publication.id.clone();
+            let (id, message) = id.zip(sent.unjudged.take()).expect("an unjudged message has an id");
+            (sent, Answered { id, message, answer: answer.map(|(ack, _)| ack) })
+        };
+        let (sent, answered): (Vec<_>, Vec<_>) = all.into_iter().map(split).unzip();
+        let verdicts = self.publisher.judge_each(answered).await;
+        self.judged.extend(sent.into_iter().zip(verdicts));
+    }
 }
 
 impl OutboxTask {
@@ -428,10 +483,8 @@ impl OutboxTask {
                 action => return self.backlog.push_front(Command { action, queued_at }),
             };
 
-            let answer = match message.draft.publication_for(publisher.room()) {
-                Ok(publication) => {
-                    trace::with_traceparent(message.draft.traceparent.clone(), submit(&mut sender, publication)).await
-                }
+            let publication = match message.draft.publication_for(publisher.room()) {
+                Ok(publication) => publication,
                 // The message may be meant for a room that has replaced the publisher's.
                 Err(_) if opening.precedes(queued_at) => {
                     return self.backlog.push_front(Command { action: Action::Publish(message), queued_at });
@@ -441,8 +494,13 @@ impl OutboxTask {
                     continue;
                 }
             };
+            // A delayed message gets its verdict as a schedule.
+            let unjudged = (publication.id.is_some() && publication.due.is_none()).then(|| publication.message.clone());
+            let submitted =
+                trace::with_traceparent(message.draft.traceparent.clone(), submit(&mut sender, publication));
+            let answer = submitted.await.unwrap_or_else(|error| ready(Err(error)).boxed());
             message.space = None;
-            drop(sent.send(SentMessage { message, queued_at, answer }));
+            drop(sent.send(SentMessage { message, queued_at, unjudged, answer }));
         }
     }
 }
@@ -484,10 +542,11 @@ async fn submit(publisher: &mut RoomPublisher, mut publication: Publication) -> 
     }
     let Publication { message, id, ttl, .. } = publication;
     publisher.set_ttl(ttl)?;
-    Ok(match id {
-        Some(id) => Box::pin(publisher.submit_checked(vec![(id, message)])).await?.remove(0),
-        None => publisher.submit_untracked(message).await?.map_ok(|ack| (ack, None)).boxed(),
-    })
+    let outgoing = match id {
+        Some(id) => publisher.identify(id, message).await?,
+        None => message.into(),
+    };
+    Ok(publisher.submit_untracked(outgoing).await?.map_ok(|ack| (ack, None)).boxed())
 }
 
 /// Passes the answers of `publisher` to their callers, and drops `failure` if it must be replaced. Returns the messages
@@ -495,16 +554,13 @@ async fn submit(publisher: &mut RoomPublisher, mut publication: Publication) -> 
 async fn pass_answers_on(
     publisher: &RoomPublisher,
     opening: Opening,
-    mut unanswered: mpsc::UnboundedReceiver<SentMessage>,
+    unanswered: mpsc::UnboundedReceiver<SentMessage>,
     failure: oneshot::Sender<()>,
 ) -> Vec<Command> {
     let mut failure = Some(failure);
     let mut resends: Vec<(QueuedMessage, Duration, Error)> = Vec::new();
-    while let Some(SentMessage { message, queued_at, answer }) = unanswered.recv().await {
-        let answer = match answer {
-            Ok(answer) => answer.await,
-            Err(error) => Err(error),
-        };
+    let mut answers = Answers { publisher, unanswered, oldest: None, judged: VecDeque::new() };
+    while let Some((SentMessage { message, queued_at, .. }, answer)) = answers.next().await {
         let is_unstored = answer.as_ref().is_err_and(|error| error.outcome == Outcome::None);
         // The queue's publisher may be that of a room which was gone before the caller got its outbox.
         let is_gone = |error: &Error| matches!(error.code, ErrorCode::RoomClosed | ErrorCode::RoomNotFound);

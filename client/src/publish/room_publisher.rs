@@ -167,7 +167,7 @@ impl RoomPublisher {
     }
 
     /// Sends a message for an outbox, which itself makes `Unibus::close` wait for the answer.
-    pub(super) async fn submit_untracked(&self, message: Message) -> Result<Receipt, Error> {
+    pub(super) async fn submit_untracked(&self, message: Outgoing) -> Result<Receipt, Error> {
         self.client.core.vitals.published.add(1);
         self.publisher.enqueue_outgoing(self.complete(message)).await
     }

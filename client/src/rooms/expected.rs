@@ -94,7 +94,14 @@ pub(super) fn require_named_settings(room: &Room, settings: &RoomSettings, named
             return refuse(&found, &format!("a limit of {wanted} {unit}"), Some(option));
         }
     }
-    Ok(())
+
+    match settings.id_window_ms() {
+        Some(wanted) if wanted != room.id_window_ms => {
+            let words = |ms| format!("an id window of {ms} ms");
+            refuse(&words(room.id_window_ms), &words(wanted), Some(format!("--id-window {wanted}ms")))
+        }
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]
@@ -121,6 +128,16 @@ mod tests {
         for policy in [POLICY, keeping(1_000, 0), keeping(0, 50), keeping(0, 0)] {
             assert_eq!(compare(policy, NamedSwitches::of(policy)), Ok(()));
         }
+    }
+
+    #[test]
+    fn an_id_window_must_match_only_if_it_is_named() {
+        let room = Room { subject: "jobs".into(), policy: Some(POLICY), id_window_ms: 600_000, ..Room::default() };
+        let compare = |settings| require_named_settings(&room, &settings, NamedSwitches::default());
+        let naming = |seconds| RoomSettings::new(POLICY).id_window(std::time::Duration::from_secs(seconds));
+        assert_eq!([compare(RoomSettings::new(POLICY)), compare(naming(600))], [Ok(()), Ok(())]);
+        let other = compare(naming(120)).unwrap_err().message;
+        assert!(other.ends_with("room update jobs --id-window 120000ms"), "{other}");
     }
 
     #[test]

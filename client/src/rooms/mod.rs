@@ -13,6 +13,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
+use unibus_proto::validate::check_id_window;
 
 pub use self::expected::NamedSwitches;
 use crate::bus::{Unibus, invalid_error, parse_room_id, parse_subject};
@@ -160,6 +161,12 @@ impl Unibus {
     ) -> Result<CreatedRoom, Error> {
         let policy = settings.policy;
         let subject = parse_subject(room)?;
+        // An impossible window is no difference from an existing room, which `room update` could mend.
+        if let Some(window) = settings.id_window {
+            check_id_window(window, policy.persist).map_err(|reject| {
+                Error::new(ErrorCode::Invalid, format!("ensure room {subject}: {}", reject.message))
+            })?;
+        }
         let found = match self.client.room(&subject).await {
             Err(error) if error.code == ErrorCode::RoomNotFound => {
                 self.keys().check_new_room(&subject, policy)?;

@@ -1,6 +1,8 @@
 //! Rooms and their members. This client's device signs every change as an event; nodes order events, but cannot
 //! create them.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{Handle, RoomId};
@@ -9,6 +11,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_ref};
+use unibus_proto::validate::check_id_window;
 
 use crate::rpc::paging::list_all;
 use crate::transport::nodes::Target;
@@ -92,6 +95,10 @@ pub struct RoomSettings {
     /// Whether users with a publish grant may write to a room with keyrings as guests, who cannot read it. `None`: a
     /// new room takes no guests, and an existing one stays as it is.
     pub guests: Option<bool>,
+    /// The time for which the room remembers a [message id](crate::MessageId), from two minutes to a day. A shorter time
+    /// lets the room take more ids a second, and also applies to the ids that it has. `None`: a new room remembers ids
+    /// for a day, and an existing one stays as it is.
+    pub id_window: Option<Duration>,
     /// Whether a new room is created without the spare admin: the root's user, who by default is a second admin of new
     /// rooms and can read them. It has no effect on an existing room.
     pub private: bool,
@@ -100,7 +107,7 @@ pub struct RoomSettings {
 impl RoomSettings {
     /// The default settings with this policy.
     pub fn new(policy: RoomPolicy) -> Self {
-        Self { policy, until_acked: None, keyrings: None, guests: None, private: false }
+        Self { policy, until_acked: None, keyrings: None, guests: None, id_window: None, private: false }
     }
 
     /// Sets whether the room is a work queue. See [`until_acked`](Self#structfield.until_acked).
@@ -117,6 +124,17 @@ impl RoomSettings {
     /// Sets whether users who are not members may publish as guests. See [`guests`](Self#structfield.guests).
     pub fn guests(self, guests: bool) -> Self {
         Self { guests: Some(guests), ..self }
+    }
+
+    /// Sets the time for which the room remembers a message id. See [`id_window`](Self#structfield.id_window).
+    pub fn id_window(self, window: Duration) -> Self {
+        Self { id_window: Some(window), ..self }
+    }
+
+    /// Returns the chosen id window in milliseconds, as a roster event has it.
+    #[doc(hidden)]
+    pub fn id_window_ms(&self) -> Option<u64> {
+        self.id_window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Sets whether a new room is created without the spare admin, who could read it. See
@@ -139,6 +157,9 @@ impl RoomSettings {
         if self.policy.sign && self.policy.encrypt {
             let message = "only a plaintext room can be signed, as encryption already proves the sender";
             return Err(Error::new(ErrorCode::Invalid, message));
+        }
+        if let Some(window) = self.id_window {
+            check_id_window(window, self.policy.persist).map_err(|reject| Error::from_reject(&reject))?;
         }
 
         let until_acked = self.until_acked.unwrap_or(before.is_some_and(|room| room.until_acked));
@@ -196,7 +217,7 @@ impl Client {
     #[doc(hidden)]
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         check_settings(&format!("create room {subject}"), &settings, None)?;
-        let RoomSettings { policy, until_acked, keyrings, guests, private } = settings;
+        let RoomSettings { policy, until_acked, keyrings, guests, private, .. } = settings;
         let spare = Box::pin(self.spare_admin_for(subject, &settings)).await?;
         let id = new_room_id(self.core.signing_ms(), random(&self.core.platform));
         let event = RosterEvent {
@@ -209,6 +230,7 @@ impl Client {
             until_acked,
             keyrings: keyrings.or(policy.encrypt.then_some(true)),
             guests,
+            id_window_ms: settings.id_window_ms(),
             spare_admin: (private || spare.is_some()).then_some(!private),
             subject: subject.as_str().into(),
             ..RosterEvent::default()
@@ -430,13 +452,15 @@ impl Client {
         change: impl Fn(RoomSettings) -> RoomSettings,
     ) -> Result<v1::AppendRosterResponse, Error> {
         let change = |policy| {
-            let RoomSettings { policy, until_acked, keyrings, guests, .. } = change(RoomSettings::new(policy));
+            let settings = change(RoomSettings::new(policy));
+            let RoomSettings { policy, until_acked, keyrings, guests, .. } = settings;
             RosterEvent {
                 op: RosterOp::Policy.into(),
                 policy: Some(policy),
                 until_acked,
                 keyrings,
                 guests,
+                id_window_ms: settings.id_window_ms(),
                 ..RosterEvent::default()
             }
         };

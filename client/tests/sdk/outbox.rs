@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::sleep;
 use unibus_client::e2e::KeyStore;
-use unibus_client::{ErrorCode, Message, Outbox, Unibus};
+use unibus_client::{ErrorCode, Message, Outbox, Publication, Unibus};
 
 use crate::fake::{Cluster, ROOM};
 
@@ -95,4 +95,24 @@ async fn close_fails_only_if_a_message_is_left_or_has_failed_unseen() {
     set_down(&cluster, false).await;
     outbox.send("later").await.unwrap();
     bus.close(TIMEOUT).await.unwrap_err();
+}
+
+/// Counts the requests in which 100 tasks publish ten messages each.
+async fn count_requests(publication: impl Fn(String) -> Publication) -> usize {
+    let cluster = Cluster::new();
+    let (_, outbox) = connect(&cluster).await;
+    let publish = async |task: u32| {
+        for number in 0..10 {
+            outbox.send(publication(format!("{task}/{number}"))).await.unwrap();
+        }
+    };
+    join_all((0..100).map(publish)).await;
+    cluster.lock().nodes.values().map(|node| node.requests.len()).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_with_ids_share_requests_like_those_without() {
+    let without = count_requests(|text| Message::new(text).into()).await;
+    let with = count_requests(|text| Message::new(text.clone()).with_id(text)).await;
+    assert!(with <= without && with <= 100, "{with} requests with ids, {without} without");
 }

@@ -63,6 +63,8 @@ export interface EnsureRoomOptions extends Abortable {
   retention?: Retention | undefined;
   /** Deletes each job that all consumers have finished. By default a new room does not, and an existing one may. */
   workQueue?: boolean | undefined;
+  /** Time for which the room remembers a message id, in milliseconds, from two minutes to the default of a day. */
+  idWindow?: number | undefined;
 }
 
 export interface CloseOptions extends Abortable {
@@ -213,12 +215,14 @@ export class Bus implements AsyncDisposable {
 
   /** Creates a room unless it exists, and refuses an existing one that differs in `encrypted` or a given option. */
   async ensureRoom(subject: string, options: EnsureRoomOptions = {}): Promise<Room> {
-    known(options, "encrypted", "stored", "signed", "shareHistory", "private", "retention", "workQueue", "signal");
+    const switches = ["encrypted", "stored", "signed", "shareHistory", "private", "workQueue"] as const;
+    known(options, ...switches, "retention", "idWindow", "signal");
     const { encrypted = true, stored, signed, shareHistory, signal } = options;
     const room = text("subject", subject);
     const retention = options.retention === undefined ? undefined : retentionLimits(options.retention);
     const policy = { encrypted, stored, signed, share_history: shareHistory, retention, work_queue: options.workQueue };
-    const request = { op: "ensure_room", room, ...policy, private: options.private ?? false };
+    const idWindow = milliseconds("idWindow", options.idWindow);
+    const request = { op: "ensure_room", room, ...policy, id_window_ms: idWindow, private: options.private ?? false };
     const step = `ensure the room ${subject}`;
     return new Call(this.#engine, { step, request, happened: "unknown", signal, result: this.#toRoom }).result;
   }

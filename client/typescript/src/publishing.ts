@@ -29,8 +29,7 @@ export interface PublishOptions extends Abortable {
 
 /**
  * The verdict on a message or file with an `id`: how it compares with the first one under that id. It is "different"
- * only with `keepFirst`. "unknown" is logged as a warning, and is also the verdict on a stored one whose id the room
- * may have forgotten early.
+ * only with `keepFirst`. "unknown" is logged as a warning.
  */
 export type Comparison = "same" | "different" | "unknown";
 

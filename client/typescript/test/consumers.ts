@@ -159,3 +159,13 @@ check("handlers run in order, in the context of run", async () => {
 
   assert.deepEqual(seen, ["a", "tenant", "b", "tenant"]);
 });
+
+check("a program chooses the id window of its room", async () => {
+  const room = await newRoom({ idWindow: 600_000 });
+
+  const info = JSON.parse(await ctl("room", "info", room.subject, "--json")) as { id_window_ms: number };
+  assert.equal(info.id_window_ms, 600_000);
+  await bus.ensureRoom(room.subject);
+  await assert.rejects(bus.ensureRoom(room.subject, { idWindow: 120_000 }), { code: "ALREADY_EXISTS" });
+  await assert.rejects(bus.ensureRoom(room.subject, { idWindow: 119_999 }), { code: "INVALID" });
+});

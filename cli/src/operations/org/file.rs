@@ -1,11 +1,13 @@
 //! The organisation file, which is the TOML format that `export` writes and `apply` reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use unibus_client::RoomSettings;
 use unibus_host::input::text;
+use unibus_proto::limits::MESSAGE_ID_LIFETIME;
 use unibus_proto::v1::{self, ConsumerSettings, Right, RoomPolicy, RoomRetention, RoomRole, UserRole};
 use zeroize::Zeroizing;
 
@@ -127,6 +129,9 @@ pub struct Room {
     /// Maximum number of entries in the room, or 0 for no limit.
     #[serde(deserialize_with = "count_limit", skip_serializing_if = "Option::is_none")]
     pub retain_messages: Option<u64>,
+    /// Time for which the room remembers a message id.
+    #[serde(with = "id_window", skip_serializing_if = "Option::is_none")]
+    pub id_window: Option<Duration>,
     /// The role of each member, by handle.
     #[serde(skip_serializing_if = "is_empty")]
     pub members: Table<MemberRole>,
@@ -234,6 +239,22 @@ mod age_limit {
     }
 }
 
+/// Serialises an id window as a duration such as `10m`.
+mod id_window {
+    use std::time::Duration;
+
+    use serde::de::Error;
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(window: &Option<Duration>, serializer: S) -> Result<S::Ok, S::Error> {
+        super::age::serialize(&(window.unwrap_or(super::MESSAGE_ID_LIFETIME).as_millis() as u64), serializer)
+    }
+
+    pub fn deserialize<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+        crate::base::parse::id_window(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
+    }
+}
+
 /// Serialises a delivery rate such as `10/s`, or `none`.
 mod rate {
     use serde::de::Error;
@@ -317,6 +338,7 @@ impl Room {
             retain_age: persist.then_some(max_age_ms),
             retain_bytes: persist.then_some(max_bytes),
             retain_messages: persist.then_some(max_messages),
+            id_window: persist.then_some(Duration::from_millis(room.id_window_ms)),
             private: false,
             members: None,
             consumers: None,
@@ -324,7 +346,7 @@ impl Room {
         }
     }
 
-    /// Leaves out the settings that are off or unlimited.
+    /// Leaves out the settings that are off, unlimited or at their maximum.
     pub fn omit_defaults(&mut self) {
         for switch in [&mut self.signed, &mut self.share_history, &mut self.guests, &mut self.retain_work] {
             switch.take_if(|is_on| !*is_on);
@@ -332,6 +354,7 @@ impl Room {
         for limit in [&mut self.retain_age, &mut self.retain_bytes, &mut self.retain_messages] {
             limit.take_if(|limit| *limit == 0);
         }
+        self.id_window.take_if(|window| *window == MESSAGE_ID_LIFETIME);
     }
 
     /// Converts the room's settings to the API type in which the nodes describe a room.
@@ -361,6 +384,7 @@ impl Room {
         settings.until_acked = self.retain_work;
         settings.keyrings = self.forward_secret.map(|forward_secret| !forward_secret);
         settings.guests = self.guests;
+        settings.id_window = self.id_window;
         settings
     }
 

@@ -5,6 +5,7 @@ use std::fmt;
 
 use clap::ValueEnum;
 use unibus_proto::id::Handle;
+use unibus_proto::limits::MESSAGE_ID_LIFETIME;
 use unibus_proto::v1::RetentionSettings;
 
 use super::check;
@@ -12,6 +13,7 @@ use super::file::{Consumer, GrantedRight, Grants, MemberRole, Org, Role, Room, T
 use super::filters::{self, ScopedConsumer};
 use super::schedules::Schedule;
 use crate::base::summary::Remark;
+use crate::base::time::exact_duration;
 use crate::operations::rooms::describe_retention;
 use crate::operations::rooms::impact::keeps_less;
 
@@ -28,7 +30,7 @@ pub enum Removal {
     Members,
     /// Your consumers, in rooms and over filters
     Consumers,
-    /// Messages that a stricter retention limit in the file would delete
+    /// Messages that a stricter retention limit in the file would delete, and ids that a shorter `id_window` would forget
     Messages,
     /// Repeating schedules of rooms
     Schedules,
@@ -315,7 +317,8 @@ impl PlanBuilder<'_> {
         let is_work = wanted.retain_work.unwrap_or(known.is_work());
         let keeps_keys = wanted.forward_secret.is_none_or(|wanted| wanted == known.forward_secret.unwrap_or(false));
         let guests = wanted.guests.filter(|wanted| *wanted != known.guests.unwrap_or(false));
-        if before == after && known.is_work() == is_work && keeps_keys && guests.is_none() {
+        let id_window = wanted.id_window.filter(|wanted| *wanted != known.id_window.unwrap_or(MESSAGE_ID_LIFETIME));
+        if before == after && known.is_work() == is_work && keeps_keys && guests.is_none() && id_window.is_none() {
             return;
         }
 
@@ -326,7 +329,9 @@ impl PlanBuilder<'_> {
             None => "",
         };
         let guests = guests.map_or("", |guests| if guests { ", guests" } else { ", no guests" });
-        let result = format!("{}{history}{keys}{guests}", describe_retention(&after, is_work));
+        let ids = id_window.map(|window| format!(", ids for {}", exact_duration(window.as_millis() as u64)));
+        let ids = ids.unwrap_or_default();
+        let result = format!("{}{history}{keys}{guests}{ids}", describe_retention(&after, is_work));
         let change = Change::UpdateRoom { subject: subject.into(), room: wanted.clone(), result };
         // A stricter retention comes last, so that it keeps the jobs of the consumers that the file adds.
         match keeps_less(&known.described(), RetentionSettings { retention: after.retention, until_acked: is_work }) {

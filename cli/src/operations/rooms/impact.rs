@@ -1,4 +1,4 @@
-//! Finds out which stored messages a change of a room would delete or disclose, and which members it would lock out.
+//! Finds out which stored messages and ids a change of a room would delete or disclose, and which members it would lock out.
 
 use futures::{StreamExt, TryStreamExt, stream};
 use unibus_client::{Client, Error, ErrorCode, RoomSettings};
@@ -7,6 +7,7 @@ use unibus_proto::v1::preview_deletion_request::Change;
 use unibus_proto::v1::{DeviceBundle, DeviceKind, PreviewDeletionResponse, RetentionSettings, Room, UnfinishedJobs};
 
 use crate::base::output::{count, thousands};
+use crate::base::time::exact_duration;
 
 /// Maximum number of members or consumers that a question names.
 const NAMES_MAX: usize = 5;
@@ -16,7 +17,7 @@ const PARALLEL_LOOKUPS: usize = 16;
 /// The harm of a change of settings, in sentences for the user.
 #[derive(Default)]
 pub struct Impact {
-    /// Says how many stored messages the change deletes, if there are any.
+    /// Says how many stored messages the change deletes, and which message ids it forgets, if there are any.
     pub deletion: Option<String>,
     /// Says how many members may be unable to use the room after the change, or how many messages it opens to them.
     pub access: Option<String>,
@@ -28,11 +29,14 @@ impl Impact {
         let mut impact = Self::default();
         let until_acked = wanted.until_acked.unwrap_or(room.until_acked);
         let settings = RetentionSettings { retention: wanted.policy.retention, until_acked };
-        if keeps_less(room, settings)
+        let deletes = keeps_less(room, settings);
+        let shorter_window_ms = wanted.id_window_ms().filter(|ms| *ms < room.id_window_ms);
+        if (deletes || shorter_window_ms.is_some())
             && let Some(preview) = preview_if_allowed(client, room, Change::Settings(settings)).await?
-            && preview.messages > 0
         {
-            impact.deletion = Some(describe_deletion(&room.subject, &preview));
+            let messages = (deletes && preview.messages > 0).then(|| describe_deletion(&room.subject, &preview));
+            let ids = shorter_window_ms.and_then(|ms| describe_forgotten_ids(&room.subject, ms, &preview));
+            impact.deletion = messages.into_iter().chain(ids).reduce(|messages, ids| format!("{messages}; {ids}"));
         }
 
         if room.keyrings && wanted.keyrings == Some(false) {
@@ -105,6 +109,17 @@ pub fn describe_deletion(subject: &str, preview: &PreviewDeletionResponse) -> St
     format!("{deletion} (not finished: {})", join_first(preview.unfinished.iter().map(describe).collect()))
 }
 
+/// Says which message ids a room will forget under an id window of `window_ms`, or returns `None` if it keeps all.
+fn describe_forgotten_ids(subject: &str, window_ms: u64, preview: &PreviewDeletionResponse) -> Option<String> {
+    (preview.oldest_id_age_ms > window_ms).then(|| {
+        format!(
+            "the message ids of {subject} that are older than {} will be forgotten, so that a repeat of their messages \
+             is stored again",
+            exact_duration(window_ms)
+        )
+    })
+}
+
 /// Lists the members of a room that are services or agents.
 async fn list_programs_among_members(client: &Client, room: &Room) -> Result<Vec<String>, Error> {
     let members = client.members(id_of(room)?).await?;
@@ -133,6 +148,15 @@ mod tests {
     use unibus_proto::v1::{RoomPolicy, RoomRetention};
 
     use super::*;
+
+    #[test]
+    fn a_shorter_id_window_does_harm_only_if_an_id_is_older() {
+        let harm = |oldest_id_age_ms| {
+            describe_forgotten_ids("log", 600_000, &PreviewDeletionResponse { oldest_id_age_ms, ..Default::default() })
+        };
+        assert_eq!([harm(0), harm(600_000)], [None, None]);
+        assert!(harm(600_001).unwrap().starts_with("the message ids of log that are older than 10m will be"));
+    }
 
     #[test]
     fn a_limit_on_the_count_deletes_only_outside_a_work_queue() {

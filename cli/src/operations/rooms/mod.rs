@@ -82,6 +82,11 @@ pub fn describe_retention(policy: &RoomPolicy, until_acked: bool) -> String {
     if words.is_empty() { "everything".into() } else { words.join(", ") }
 }
 
+/// Returns the time for which a room remembers a message id, in milliseconds, or `None` for an ephemeral room.
+pub fn id_window_ms(room: &Room) -> Option<u64> {
+    room.policy.is_some_and(|policy| policy.persist).then_some(room.id_window_ms)
+}
+
 /// Returns `keyrings` or `forward-secret`, depending on how an encrypted room distributes its keys. `None` for a
 /// plaintext room.
 pub fn kind_of_keys(room: &Room) -> Option<&'static str> {

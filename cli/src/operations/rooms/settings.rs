@@ -1,5 +1,7 @@
 //! Creates a room, and changes its settings.
 
+use std::time::Duration;
+
 use unibus_client::{Reason, RoomSettings};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
@@ -9,6 +11,7 @@ use unibus_proto::v1::{Room, RoomPolicy, RoomRetention};
 use super::describe_retention;
 use super::impact::Impact;
 use crate::base::exit::{Failure, Result};
+use crate::base::time::exact_duration;
 use crate::base::warning::WarningCode;
 use crate::operations::people::root;
 use crate::operations::{Context, Summary};
@@ -22,6 +25,8 @@ pub struct RetentionChange {
     pub age_ms: Option<u64>,
     pub bytes: Option<u64>,
     pub messages: Option<u64>,
+    /// The time for which the room remembers a message id.
+    pub id_window: Option<Duration>,
 }
 
 /// The subject and settings of a new room, as the options of `room create` give them.
@@ -57,6 +62,7 @@ impl NewRoom {
         let Self { plaintext, sign, ephemeral, share_history, forward_secret, guests, private, retain, .. } = *self;
         let rules = [
             (sign && !plaintext, "--sign needs --plaintext"),
+            (ephemeral && retain.id_window.is_some(), "--ephemeral cannot be used with --id-window"),
             (ephemeral && retain != RetentionChange::default(), "--ephemeral cannot be used with any --retain option"),
             (share_history && plaintext, "--share-history cannot be used with --plaintext"),
             (share_history && ephemeral, "--share-history cannot be used with --ephemeral"),
@@ -76,6 +82,7 @@ impl NewRoom {
         settings.until_acked = retain.work.filter(|is_on| *is_on);
         settings.keyrings = forward_secret.then_some(false);
         settings.guests = guests.then_some(true);
+        settings.id_window = retain.id_window;
         Ok(settings)
     }
 }
@@ -173,7 +180,7 @@ impl RoomUpdate {
         if self == Self::default() {
             return Err(Failure::usage(
                 "room update: no setting to change was given; add at least one of --share-history, --keyrings, \
-                 --forward-secret, --guests, --retain, --retain-age, --retain-bytes or --retain-messages",
+                 --forward-secret, --guests, --id-window, --retain, --retain-age, --retain-bytes or --retain-messages",
             ));
         }
         if self.keyrings && self.forward_secret {
@@ -191,7 +198,7 @@ pub struct UpdatedRoom {
     sequence: u64,
 }
 
-/// Changes the settings of a room. Asks first if that would delete stored messages or lock out members.
+/// Changes the settings of a room. Asks first if that would delete stored messages, forget ids or lock out members.
 pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Result<UpdatedRoom> {
     input.check()?;
     let RoomUpdate { share_history, guests, retain, .. } = input;
@@ -213,6 +220,7 @@ pub async fn update(cx: &Context, subject: &Subject, input: RoomUpdate) -> Resul
             settings = settings.keyrings(keyrings);
         }
         settings.guests = guests;
+        settings.id_window = retain.id_window;
         settings
     };
 
@@ -235,6 +243,10 @@ impl UpdatedRoom {
         let subject = &room.subject;
         let kept = describe_retention(&room.policy.unwrap_or_default(), room.until_acked);
         let mut summary = Summary::line(format!("{subject}\t{kept}"));
+        if requested.retain.id_window.is_some() {
+            summary =
+                summary.hint(format!("the room remembers a message id for {}", exact_duration(room.id_window_ms)));
+        }
         if requested.keyrings {
             summary = summary.hint(
                 "new messages use keyrings, so a member's identity file is enough to read them; earlier messages still \
@@ -270,7 +282,7 @@ mod tests {
 
     #[test]
     fn what_is_not_given_stays_and_none_lifts_a_bound() {
-        let given = |age_ms, bytes, messages| RetentionChange { work: None, age_ms, bytes, messages };
+        let given = |age_ms, bytes, messages| RetentionChange { age_ms, bytes, messages, ..RetentionChange::default() };
         let policy = RoomPolicy { persist: true, ..RoomPolicy::default() };
         assert_eq!(with_retention(policy, RetentionChange::default()), policy);
         let week = with_retention(policy, given(Some(604_800_000), Some(1 << 30), None));

@@ -1,5 +1,7 @@
 //! Arguments and help pages of `room`.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand, ValueEnum};
 use unibus_client::MessageRef;
 use unibus_proto::id::Handle;
@@ -46,7 +48,7 @@ pub enum RoomCommand {
         sign: bool,
         /// Store no messages; deliver each one at most once, to the current subscribers only. This cannot be changed
         /// later
-        #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages"])]
+        #[arg(long, conflicts_with_all = ["retain_work", "retain_age", "retain_bytes", "retain_messages", "id_window"])]
         ephemeral: bool,
         /// Let new members read the messages that were published before they joined. The user who adds a member
         /// automatically sends that member the decryption keys. A forward-secret room cannot combine this with `--retain
@@ -75,8 +77,8 @@ pub enum RoomCommand {
     /// Changes a room's retention, history sharing, guest access and choice of keyrings or forward secrecy (room admins
     /// only)
     ///
-    /// If the change would delete stored messages, or lock services out by forward secrecy, the command says how many and
-    /// asks for confirmation. A script then needs `--yes`.
+    /// If the change would delete stored messages, forget message ids, or lock services out by forward secrecy, the
+    /// command says so and asks for confirmation. A script then needs `--yes`.
     #[command(
         before_help = "Examples:
   unibusctl room update ops.dpkg --retain-age 7d
@@ -301,6 +303,10 @@ pub struct RetainArgs {
     /// other room deletes its oldest messages, and also counts each change of its members. `none` removes the limit
     #[arg(long, value_name = "COUNT", value_parser = parse::retain_messages)]
     pub retain_messages: Option<u64>,
+    /// Time for which the room remembers a message id (`pub --id`), from 2m to 1d, which is the default. Shorten it if the
+    /// room gets more ids in a day than it can remember
+    #[arg(long, value_name = "TIME", value_parser = parse::id_window)]
+    pub id_window: Option<Duration>,
 }
 
 /// Subcommands of `unibusctl room member`.

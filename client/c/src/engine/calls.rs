@@ -70,7 +70,17 @@ pub async fn run_call(call: CallEnvelope, context: Context) -> Result<Frame, Err
         }
 
         Call::Room { room } => describe_room(&bus?.room(&room).await?),
-        Call::EnsureRoom { room, encrypted, stored, signed, share_history, private, retention, work_queue } => {
+        Call::EnsureRoom {
+            room,
+            encrypted,
+            stored,
+            signed,
+            share_history,
+            private,
+            retention,
+            work_queue,
+            id_window_ms,
+        } => {
             let retention = retention.map(Into::into);
             let named = internal::NamedSwitches { persist: stored, sign: signed, share_history };
             let policy = RoomPolicy {
@@ -82,6 +92,7 @@ pub async fn run_call(call: CallEnvelope, context: Context) -> Result<Frame, Err
             };
             let settings = RoomSettings::new(policy).private(private.unwrap_or(false));
             let settings = work_queue.into_iter().fold(settings, RoomSettings::until_acked);
+            let settings = id_window_ms.map(Duration::from_millis).into_iter().fold(settings, RoomSettings::id_window);
             describe_room(&Box::pin(bus?.ensure_room_naming(&room, settings, named)).await?.room)
         }
         Call::RemoveRoom { room } => {

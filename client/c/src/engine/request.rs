@@ -134,6 +134,7 @@ pub enum Call {
         private: Option<bool>,
         retention: Option<Retention>,
         work_queue: Option<bool>,
+        id_window_ms: Option<u64>,
     },
     RemoveRoom {
         room: String,

@@ -112,6 +112,7 @@ class Bus(Resource):
         private: bool = False,
         retention: Retention | None = None,
         work_queue: bool | None = None,
+        id_window: float | None = None,
     ) -> Room:
         """Creates a room unless it exists. An existing room must match `encrypted` and the settings that you pass.
 
@@ -119,12 +120,13 @@ class Bus(Resource):
 
         A `private` room does not get the cluster's spare admin, who could read it. A `work_queue` deletes each job that
         all its consumers have finished. Without that option, a new room is none, and an existing one may be either.
+
+        `id_window` is the time for which the room remembers a message id, from 120 seconds to the default of a day.
         """
         policy = {"encrypted": encrypted, "stored": stored, "signed": signed, "share_history": share_history}
         limits = _requests.retention(retention)
-        request = encode(
-            "ensure_room", room=subject, private=private, retention=limits, work_queue=work_queue, **policy
-        )
+        settings = {"retention": limits, "work_queue": work_queue, "id_window_ms": milliseconds("id_window", id_window)}
+        request = encode("ensure_room", room=subject, private=private, **settings, **policy)
         fields, _ = await self._connection.call(request)
         return Room(self._connection, fields)
 

@@ -31,8 +31,7 @@ class Ack:
     content: Comparison | None = field(default=None, compare=False)
     """How the message compares with the first one under its id; None if the id is new.
 
-    It is "different" only with `keep_first`. "unknown" is logged as a warning, and is also the result for a stored
-    message whose id the room may have forgotten early.
+    It is "different" only with `keep_first`. "unknown" is logged as a warning.
     """
     schedule: str | None = None
     """The name under which a delayed message waits. `State.unschedule` cancels it."""

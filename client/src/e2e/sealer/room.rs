@@ -1,5 +1,7 @@
 //! The encryption that a publisher uses for one room.
 
+use std::sync::{Arc, OnceLock};
+
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1;
@@ -21,11 +23,14 @@ use crate::{Ack, Error};
 pub(crate) struct RoomSealer {
     pub sealer: Sealer,
     pub room: RoomId,
+    /// Deriving its key costs about as much as hashing a message, so it is kept from the first message with an id on.
+    digester: Arc<OnceLock<Digester>>,
 }
 
 impl Clone for RoomSealer {
     fn clone(&self) -> Self {
-        Self::new(&self.sealer, self.room)
+        let sealer = self.sealer.with_state(self.sealer.state.clone());
+        Self { sealer, room: self.room, digester: self.digester.clone() }
     }
 }
 
@@ -33,20 +38,20 @@ impl RoomSealer {
     /// Restricts `sealer` to one encrypted room that it has already looked up and verified. The result shares its state
     /// with `sealer`.
     pub fn new(sealer: &Sealer, room: RoomId) -> Self {
-        Self { sealer: sealer.with_state(sealer.state.clone()), room }
+        Self { sealer: sealer.with_state(sealer.state.clone()), room, digester: Arc::default() }
     }
 
     /// Verifies the room that a node has just named for a subject. Returns `None` if it is a plaintext room.
     pub async fn resolve(sealer: Sealer, subject: &Subject, room: &v1::Room) -> Result<Option<Self>, Error> {
         let encrypted = sealer.resolve_for(subject, room, LookupPurpose::Publish).await?;
-        Ok(encrypted.map(|room| Self { sealer, room }))
+        Ok(encrypted.map(|room| Self { sealer, room, digester: Arc::default() }))
     }
 
     /// Returns the [`Digester`] that hashes the content of this room's messages, so that the nodes can detect a message
     /// id that is reused for other content. `room` is the room as the nodes describe it.
     pub async fn digester(&self, room: &v1::Room) -> Digester {
         if room.keyrings && self.has_keyrings().await {
-            Digester::secret(self.sealer.client(), self.room)
+            self.digester.get_or_init(|| Digester::secret(self.sealer.client(), self.room)).clone()
         } else {
             Digester::Disabled
         }

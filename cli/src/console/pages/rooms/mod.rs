@@ -41,6 +41,7 @@ const CREATE: Action = Action {
         settings::RETAIN_AGE.advanced(),
         settings::RETAIN_BYTES.advanced(),
         settings::RETAIN_MESSAGES.advanced(),
+        settings::ID_WINDOW.advanced(),
         Field::flag("private", "Private").help("The spare admin is not added, and cannot rescue the room.").advanced(),
         Field::flag("guests", "Let guests publish").help(settings::GUESTS_HELP).advanced(),
         Field::flag("forward-secret", "Forward-secret").help(settings::FORWARD_SECRET_HELP).advanced(),

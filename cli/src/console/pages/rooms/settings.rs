@@ -24,6 +24,9 @@ pub(super) const RETAIN_BYTES: Field = Field::option("retain-bytes", "Maximum si
 pub(super) const RETAIN_MESSAGES: Field = Field::option("retain-messages", "Maximum number of messages")
     .example("100000")
     .help("A file counts as one message. Outside a work queue, so does each change of members or settings.");
+pub(super) const ID_WINDOW: Field = Field::option("id-window", "Id window")
+    .example("1d")
+    .help("A message id is remembered for this time, from 2m to 1d. A later repeat is stored again.");
 
 pub(super) const GUESTS_HELP: &str = "Users with a publish grant may write to the room, but cannot read it.";
 pub(super) const FORWARD_SECRET_HELP: &str = "The nodes keep no keys, so each reader needs a key store on disk.";
@@ -34,7 +37,7 @@ pub(super) const CHANGE_RETENTION: Action = Action {
     help: "An empty field keeps its limit, and the word none removes a limit. At a limit of size or number, a work \
            queue makes its publishers wait, and any other room deletes its oldest messages.",
     words: &["room", "update"],
-    fields: &[SUBJECT, RETAIN.example("unchanged"), RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES],
+    fields: &[SUBJECT, RETAIN.example("unchanged"), RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES, ID_WINDOW],
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = RoomUpdate { retain: parse_retention(values)?, ..RoomUpdate::default() };
@@ -113,6 +116,7 @@ pub(super) fn parse_retention(values: &Values) -> Result<RetentionChange> {
         age_ms: values.optional(RETAIN_AGE.name, parse::retain_age)?,
         bytes: values.optional(RETAIN_BYTES.name, parse::retain_bytes)?,
         messages: values.optional(RETAIN_MESSAGES.name, parse::retain_messages)?,
+        id_window: values.optional(ID_WINDOW.name, parse::id_window)?,
     })
 }
 
@@ -193,6 +197,7 @@ fn render_retention(room: &Room) -> Markup {
         (RETAIN_BYTES.label, limit(retention.max_bytes, bytes)),
         ("Maximum messages", limit(retention.max_messages, thousands)),
         ("Finished messages", html! { (acknowledged) }),
+        (ID_WINDOW.label, html! { (exact_duration(room.id_window_ms)) }),
     ])
 }
 

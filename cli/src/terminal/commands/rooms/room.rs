@@ -11,11 +11,13 @@ use super::member;
 use super::own_role::{self, AdminWarning};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
-use crate::base::time::rfc3339;
+use crate::base::time::{exact_duration, rfc3339};
 use crate::operations::Context;
 use crate::operations::people::succession;
 use crate::operations::rooms::settings::{self, NewRoom, RetentionChange, RoomUpdate};
-use crate::operations::rooms::{RoomPage, delete, describe_retention, kind_of_keys, page, role_name, room_id, usage};
+use crate::operations::rooms::{
+    RoomPage, delete, describe_retention, id_window_ms, kind_of_keys, page, role_name, room_id, usage,
+};
 use crate::session::{During, Global, sealer};
 use crate::terminal::args::{RetainArgs, RoomCommand};
 use crate::terminal::context;
@@ -81,6 +83,7 @@ impl From<RetainArgs> for RetentionChange {
             age_ms: args.retain_age,
             bytes: args.retain_bytes,
             messages: args.retain_messages,
+            id_window: args.id_window,
         }
     }
 }
@@ -265,6 +268,7 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
     ];
     let state = if is_full { "; the room is full, and publishers wait" } else { "" };
     rows.extend(quota.map(|it| row("quota", format!("{}, set for {}{state}", bytes(it.size_bytes), it.filter))));
+    rows.extend(id_window_ms(&room).map(|ms| row("id window", exact_duration(ms))));
     rows.extend(admins.map(|admins| row("admins", admins.join(", "))));
     rows.extend(kind_of_keys(&room).map(|kind| row("keys", kind.into())));
     out.table(&FIELD_VALUE_COLUMNS, &rows)
@@ -291,6 +295,7 @@ pub(super) fn room_json(room: &Room) -> Value {
         },
         "keys": kind_of_keys(room),
         "guests": room.guests,
+        "id_window_ms": id_window_ms(room),
         "shard": room.shard,
         "floor": room.floor,
         "head": room.head,

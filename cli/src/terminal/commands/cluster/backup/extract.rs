@@ -5,10 +5,13 @@
 //! then the messages with the changes of members between them, the message ids, the consumers' positions, the limits, and
 //! last the schedules.
 
+use std::time::Duration;
+
 use prost::Message as _;
 use serde_json::json;
 use unibus_client::state::{Entry as StateEntry, StateKind};
 use unibus_client::{Client, RoomSettings};
+use unibus_machine::id_window_ms;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::signed::sha256;
@@ -201,6 +204,9 @@ impl<'a> Plan<'a> {
         if first.is_queue {
             settings = settings.until_acked(true);
         }
+        if row.id_window_ms > 0 && original.persist {
+            settings = settings.id_window(Duration::from_millis(id_window_ms(row)));
+        }
         if original.encrypt {
             settings = settings.keyrings(row.keyrings);
         }
@@ -274,6 +280,7 @@ impl<'a> Plan<'a> {
         }
         if found.retention.unwrap_or_default() != wanted.policy.retention.unwrap_or_default()
             || there.guests != wanted.guests.unwrap_or_default()
+            || there.id_window_ms != id_window_ms(&self.saved.row)
         {
             return Err(conflict_error(new, "a room with another policy"));
         }
