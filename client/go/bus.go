@@ -262,6 +262,7 @@ type RoomOption func(*roomOptions)
 type roomOptions struct {
 	roomPolicy
 	retention   retention
+	idWindow    *time.Duration
 	isWorkQueue bool
 	isPrivate   bool
 }
@@ -297,7 +298,7 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 	if wanted.Signed && wanted.Encrypted {
 		return nil, fault.New(fault.Invalid, "ensure room %s: only a Plaintext room can be Signed", subject)
 	}
-	if err := wanted.checkRetention(subject); err != nil {
+	if err := cmp.Or(wanted.checkRetention(subject), wanted.checkIDWindow(subject)); err != nil {
 		return nil, err
 	}
 
@@ -320,7 +321,11 @@ func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOpt
 
 // adopt opens an existing room if it has the wanted options.
 func (b *Bus) adopt(ctx context.Context, subject string, found *v1.Room, wanted roomOptions) (*Room, error) {
-	difference := cmp.Or(wanted.compare(subject, found.GetPolicy()), wanted.compareRetention(subject, found))
+	difference := cmp.Or(
+		wanted.compare(subject, found.GetPolicy()),
+		wanted.compareRetention(subject, found),
+		wanted.compareIDWindow(subject, found),
+	)
 	if err := cmp.Or(b.keys.CheckCreator(ctx, subject, found), difference); err != nil {
 		return nil, err
 	}
@@ -376,6 +381,9 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 	}
 	if wanted.isWorkQueue {
 		e.UntilAcked = new(true)
+	}
+	if wanted.idWindow != nil {
+		e.IdWindowMs = new(uint64(wanted.idWindow.Milliseconds()))
 	}
 	if wanted.Encrypted {
 		e.Keyrings = new(true)

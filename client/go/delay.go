@@ -12,7 +12,6 @@ import (
 	"unibus/internal/fault"
 	"unibus/internal/signed"
 	"unibus/internal/timetable"
-	"unibus/internal/transport"
 	v1 "unibus/v1"
 )
 
@@ -130,7 +129,7 @@ func (s *State) putDelayed(ctx context.Context, d *delayedMessage) error {
 	d.isDuplicate = answer.Duplicate != nil
 	switch match := answer.GetDuplicate(); {
 	case !d.isDuplicate:
-		d.content = verdictOnNewID(transport.Duration(answer.IdsReachMs))
+		// A new id has no verdict.
 	case isRefused || match == v1.ContentMatch_CONTENT_MATCH_DIFFERENT:
 		d.content = ContentDifferent
 	case match == v1.ContentMatch_CONTENT_MATCH_SAME:

@@ -17,14 +17,10 @@ import (
 )
 
 const (
-	// A room remembers ids for a day. A node may understate that a little, because its clock differs from the log's.
-	fullIDsReach = 24*time.Hour - time.Minute
 	// The nodes look up this many ids in one call.
 	lookUpIDsMax = 256
 	// A room warns of skipped messages at most at this interval.
 	skippedInterval = 10 * time.Second
-	// A busy room forgets ids early all day, so that warning is rarer.
-	forgottenInterval = time.Hour
 )
 
 // Comparison is the verdict on a message or file with an [ID]. It is empty if the id is new.
@@ -36,9 +32,8 @@ const (
 	ContentSame Comparison = "same"
 	// ContentDifferent means that the room has skipped other content, as [KeepFirst] allows.
 	ContentDifferent Comparison = "different"
-	// ContentUnknown means that nothing was checked. A duplicate's first message is deleted or unreadable, which the SDK
-	// logs unless it has [KeepFirst]. A message that was stored may be a repetition, because its room has forgotten ids
-	// early, which the SDK always logs.
+	// ContentUnknown means that a duplicate was not compared, because the first message is deleted or unreadable. The
+	// SDK logs that, unless the message has [KeepFirst].
 	ContentUnknown Comparison = "unknown"
 )
 
@@ -74,9 +69,8 @@ type judge struct {
 	mu        sync.Mutex
 	waiting   []*judgement
 	isRunning bool
-	// The room warns apart of skipped messages that it cannot compare, and of ids that it has forgotten.
-	skipped   quietPeriod
-	forgotten quietPeriod
+	// quiet limits the warnings about duplicates that cannot be compared.
+	quiet quietPeriod
 }
 
 type quietPeriod struct {
@@ -107,15 +101,6 @@ func (r *Room) newJudgement(body []byte, o publishOptions, onResult func(uint64,
 	return j
 }
 
-// verdictOnNewID returns the verdict on a stored message, in a room that remembers every id for the time reach. That
-// time is 0 if no node has stated it.
-func verdictOnNewID(reach time.Duration) Comparison {
-	if reach > 0 && reach < fullIDsReach {
-		return ContentUnknown
-	}
-	return ""
-}
-
 // judgeAnswer begins the verdict on a message that the nodes have answered. It does not wait.
 func (r *Room) judgeAnswer(j *judgement, m *publish.Message) {
 	isKept := j.keepsFirst && errors.Is(m.Err, fault.IDReused)
@@ -126,7 +111,7 @@ func (r *Room) judgeAnswer(j *judgement, m *publish.Message) {
 	case m.Err != nil && !isKept:
 		j.finish(m.Err)
 	case !j.isSkipped:
-		r.conclude(j, verdictOnNewID(r.publisher.IDsReach()))
+		j.finish(nil)
 	case !isKept && !r.Encrypted():
 		// The nodes would have refused different content.
 		r.conclude(j, ContentSame)
@@ -308,15 +293,8 @@ func (r *Room) conclude(j *judgement, content Comparison) {
 		}
 		j.finish(err)
 		return
-	case content != ContentUnknown:
-	case !j.isSkipped:
-		const problem = "a message was stored, but may be a repetition, because the room has more ids than it can " +
-			"remember for a day; if it was published before, readers get it twice; spread the ids over more rooms"
-		r.warnUnchecked(j, &r.judge.forgotten, forgottenInterval, problem)
-	case !j.keepsFirst:
-		const problem = "a message was dropped, because its id was already used for content that this device cannot " +
-			"compare; if it differs, publish it with another id"
-		r.warnUnchecked(j, &r.judge.skipped, skippedInterval, problem)
+	case content == ContentUnknown && !j.keepsFirst:
+		r.warnUnchecked(j)
 	}
 	j.finish(nil)
 }
@@ -328,9 +306,11 @@ func (j *judgement) finish(err error) {
 	close(j.done)
 }
 
-func (r *Room) warnUnchecked(j *judgement, quiet *quietPeriod, interval time.Duration, problem string) {
+func (r *Room) warnUnchecked(j *judgement) {
+	const problem = "a message was dropped, because its id was already used for content that this device cannot " +
+		"compare; if it differs, publish it with another id"
 	r.judge.mu.Lock()
-	leftOut, isDue := quiet.admit(time.Now(), interval)
+	leftOut, isDue := r.judge.quiet.admit(time.Now(), skippedInterval)
 	r.judge.mu.Unlock()
 	if isDue {
 		fault.Warn("DUPLICATE_UNCHECKED", problem,

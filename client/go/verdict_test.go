@@ -107,12 +107,6 @@ func TestADuplicateWithoutAComparableDigestIsRead(t *testing.T) {
 	same(t, "file", compare(judgement{sequence: file.Sequence, isFile: true}), ContentDifferent)
 }
 
-func TestANewIDIsInDoubtOnlyInARoomThatHasForgottenIDsEarly(t *testing.T) {
-	same(t, "a day", verdictOnNewID(24*time.Hour), "")
-	same(t, "not stated", verdictOnNewID(0), "")
-	same(t, "ten minutes", verdictOnNewID(10*time.Minute), ContentUnknown)
-}
-
 func TestAFloodOfDuplicatesGivesOneWarningPerInterval(t *testing.T) {
 	var quiet quietPeriod
 	now := time.Now()

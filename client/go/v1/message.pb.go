@@ -417,7 +417,7 @@ func (x *UploadChange) GetAction() UploadChange_Action {
 
 // An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 // its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
-// the same id is refused (ID_REUSED). Room.ids_reach_ms says for how long ids are remembered. Readers do not get ids.
+// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered. Readers do not get ids.
 type MessageId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 1,024 bytes. Nodes can read it, also in encrypted rooms.
@@ -1717,11 +1717,7 @@ type PublishResponse struct {
 	// another stream in time.
 	TokenExpiresMs uint64 `protobuf:"varint,7,opt,name=token_expires_ms,json=tokenExpiresMs,proto3" json:"token_expires_ms,omitempty"`
 	// One for each of the request's `find_ids`, in order.
-	FoundIds []*FoundId `protobuf:"bytes,20,rep,name=found_ids,json=foundIds,proto3" json:"found_ids,omitempty"`
-	// If a message of the request has an id: the room's current Room.ids_reach_ms. If that is less than a day, a stored
-	// message may repeat one whose id the room has forgotten. 0: no message has an id, or the node's version does not
-	// set this field.
-	IdsReachMs    uint64 `protobuf:"varint,21,opt,name=ids_reach_ms,json=idsReachMs,proto3" json:"ids_reach_ms,omitempty"`
+	FoundIds      []*FoundId `protobuf:"bytes,20,rep,name=found_ids,json=foundIds,proto3" json:"found_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1810,13 +1806,6 @@ func (x *PublishResponse) GetFoundIds() []*FoundId {
 		return x.FoundIds
 	}
 	return nil
-}
-
-func (x *PublishResponse) GetIdsReachMs() uint64 {
-	if x != nil {
-		return x.IdsReachMs
-	}
-	return 0
 }
 
 // A failed request of a stream.
@@ -3825,7 +3814,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x1a\n" +
 	"\bexpected\x18\x03 \x01(\x04R\bexpected\x12\x14\n" +
 	"\x05floor\x18\x04 \x01(\x04R\x05floor\x12\x12\n" +
-	"\x04head\x18\x05 \x01(\x04R\x04head\"\xd6\x02\n" +
+	"\x04head\x18\x05 \x01(\x04R\x04head\"\xc8\x02\n" +
 	"\x0fPublishResponse\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x125\n" +
 	"\boutcomes\x18\x02 \x03(\v2\x19.unibus.v1.PublishOutcomeR\boutcomes\x12\x17\n" +
@@ -3834,9 +3823,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06voters\x18\x05 \x01(\rR\x06voters\x12,\n" +
 	"\afailure\x18\x06 \x01(\v2\x12.unibus.v1.FailureR\afailure\x12(\n" +
 	"\x10token_expires_ms\x18\a \x01(\x04R\x0etokenExpiresMs\x12/\n" +
-	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIds\x12 \n" +
-	"\fids_reach_ms\x18\x15 \x01(\x04R\n" +
-	"idsReachMs\"\xa3\x01\n" +
+	"\tfound_ids\x18\x14 \x03(\v2\x12.unibus.v1.FoundIdR\bfoundIdsJ\x04\b\x15\x10\x16R\fids_reach_ms\"\xa3\x01\n" +
 	"\aFailure\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x18\n" +

@@ -145,8 +145,8 @@ type Room struct {
 	Keyrings bool `protobuf:"varint,16,opt,name=keyrings,proto3" json:"keyrings,omitempty"`
 	// The cluster's feature level; 0 from nodes that know no level above 8.
 	FeatureLevel uint32 `protobuf:"varint,17,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
-	// The room remembers every message id of this many milliseconds: a day, or at least two minutes in a busy room.
-	IdsReachMs uint64 `protobuf:"varint,18,opt,name=ids_reach_ms,json=idsReachMs,proto3" json:"ids_reach_ms,omitempty"`
+	// Time for which the room remembers a message id, in milliseconds.
+	IdWindowMs uint64 `protobuf:"varint,18,opt,name=id_window_ms,json=idWindowMs,proto3" json:"id_window_ms,omitempty"`
 	// Changes when the cluster is restored from a backup or recovered from one node, which may have lost the room's
 	// newest entries; 0 if that has never happened. See RestoreService.
 	History uint64 `protobuf:"fixed64,19,opt,name=history,proto3" json:"history,omitempty"`
@@ -305,9 +305,9 @@ func (x *Room) GetFeatureLevel() uint32 {
 	return 0
 }
 
-func (x *Room) GetIdsReachMs() uint64 {
+func (x *Room) GetIdWindowMs() uint64 {
 	if x != nil {
-		return x.IdsReachMs
+		return x.IdWindowMs
 	}
 	return 0
 }
@@ -1555,8 +1555,8 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"untilAcked\x12\x1a\n" +
 	"\bkeyrings\x18\x10 \x01(\bR\bkeyrings\x12#\n" +
 	"\rfeature_level\x18\x11 \x01(\rR\ffeatureLevel\x12 \n" +
-	"\fids_reach_ms\x18\x12 \x01(\x04R\n" +
-	"idsReachMs\x12\x18\n" +
+	"\fid_window_ms\x18\x12 \x01(\x04R\n" +
+	"idWindowMs\x12\x18\n" +
 	"\ahistory\x18\x13 \x01(\x06R\ahistory\x12\x16\n" +
 	"\x06guests\x18\x14 \x01(\bR\x06guests\"R\n" +
 	"\n" +

@@ -847,7 +847,11 @@ type RosterEvent struct {
 	ReturningKey []byte `protobuf:"bytes,30,opt,name=returning_key,json=returningKey,proto3" json:"returning_key,omitempty"`
 	// For role: the ids of revoked devices of the member (16 bytes each). They can sign no later event, invitation or
 	// message of this room, and are given no keys.
-	EndedDevices  [][]byte `protobuf:"bytes,31,rep,name=ended_devices,json=endedDevices,proto3" json:"ended_devices,omitempty"`
+	EndedDevices [][]byte `protobuf:"bytes,31,rep,name=ended_devices,json=endedDevices,proto3" json:"ended_devices,omitempty"`
+	// For create and policy: the time for which the room remembers a message id, from two minutes to a day, in
+	// milliseconds. A shorter time also applies to the ids that the room has. Not set = as before, at first a day. Nodes
+	// ignore it below feature level 15.
+	IdWindowMs    *uint64 `protobuf:"varint,32,opt,name=id_window_ms,json=idWindowMs,proto3,oneof" json:"id_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1020,6 +1024,13 @@ func (x *RosterEvent) GetEndedDevices() [][]byte {
 		return x.EndedDevices
 	}
 	return nil
+}
+
+func (x *RosterEvent) GetIdWindowMs() uint64 {
+	if x != nil && x.IdWindowMs != nil {
+		return *x.IdWindowMs
+	}
+	return 0
 }
 
 // Payload of a Signed of type "room-invitation": signed by the device of an admin of the room. The holder of the
@@ -1732,7 +1743,7 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"\x04sign\x18\x03 \x01(\bR\x04sign\x12#\n" +
 	"\rshare_history\x18\x04 \x01(\bR\fshareHistory\x126\n" +
 	"\tretention\x18\n" +
-	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\xb0\x06\n" +
+	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\xe8\x06\n" +
 	"\vRosterEvent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x16\n" +
 	"\x06height\x18\x02 \x01(\x04R\x06height\x12#\n" +
@@ -1760,11 +1771,14 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"\vspare_admin\x18\x1a \x01(\bH\x03R\n" +
 	"spareAdmin\x88\x01\x01\x12#\n" +
 	"\rreturning_key\x18\x1e \x01(\fR\freturningKey\x12#\n" +
-	"\rended_devices\x18\x1f \x03(\fR\fendedDevicesB\x0e\n" +
+	"\rended_devices\x18\x1f \x03(\fR\fendedDevices\x12%\n" +
+	"\fid_window_ms\x18  \x01(\x04H\x04R\n" +
+	"idWindowMs\x88\x01\x01B\x0e\n" +
 	"\f_until_ackedB\v\n" +
 	"\t_keyringsB\t\n" +
 	"\a_guestsB\x0e\n" +
-	"\f_spare_admin\"\xc8\x02\n" +
+	"\f_spare_adminB\x0f\n" +
+	"\r_id_window_ms\"\xc8\x02\n" +
 	"\x0eRoomInvitation\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12\x12\n" +

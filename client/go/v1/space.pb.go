@@ -763,8 +763,11 @@ type PreviewDeletionResponse struct {
 	Unfinished []*UnfinishedJobs `protobuf:"bytes,2,rep,name=unfinished,proto3" json:"unfinished,omitempty"`
 	// All messages below this sequence are among them.
 	BeforeSequence uint64 `protobuf:"varint,3,opt,name=before_sequence,json=beforeSequence,proto3" json:"before_sequence,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// For a change of settings: the age of the room's oldest message id, in milliseconds; 0 if it has none. An id window
+	// below this age forgets ids.
+	OldestIdAgeMs uint64 `protobuf:"varint,4,opt,name=oldest_id_age_ms,json=oldestIdAgeMs,proto3" json:"oldest_id_age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PreviewDeletionResponse) Reset() {
@@ -818,6 +821,13 @@ func (x *PreviewDeletionResponse) GetBeforeSequence() uint64 {
 	return 0
 }
 
+func (x *PreviewDeletionResponse) GetOldestIdAgeMs() uint64 {
+	if x != nil {
+		return x.OldestIdAgeMs
+	}
+	return 0
+}
+
 var File_unibus_v1_space_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_space_proto_rawDesc = "" +
@@ -863,13 +873,14 @@ const file_unibus_v1_space_proto_rawDesc = "" +
 	"\x0eUnfinishedJobs\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\x04R\x05count\"\x99\x01\n" +
+	"\x05count\x18\x03 \x01(\x04R\x05count\"\xc2\x01\n" +
 	"\x17PreviewDeletionResponse\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x129\n" +
 	"\n" +
 	"unfinished\x18\x02 \x03(\v2\x19.unibus.v1.UnfinishedJobsR\n" +
 	"unfinished\x12'\n" +
-	"\x0fbefore_sequence\x18\x03 \x01(\x04R\x0ebeforeSequence2\xc9\x02\n" +
+	"\x0fbefore_sequence\x18\x03 \x01(\x04R\x0ebeforeSequence\x12'\n" +
+	"\x10oldest_id_age_ms\x18\x04 \x01(\x04R\roldestIdAgeMs2\xc9\x02\n" +
 	"\fSpaceService\x12F\n" +
 	"\tGetQuotas\x12\x1b.unibus.v1.GetQuotasRequest\x1a\x1c.unibus.v1.GetQuotasResponse\x12C\n" +
 	"\bSetQuota\x12\x1a.unibus.v1.SetQuotaRequest\x1a\x1b.unibus.v1.SetQuotaResponse\x12R\n" +

@@ -950,8 +950,6 @@ type WriteStateResponse struct {
 	Duplicate *ContentMatch `protobuf:"varint,7,opt,name=duplicate,proto3,enum=unibus.v1.ContentMatch,oneof" json:"duplicate,omitempty"`
 	// For a key: the time to live in its terms before this request; 0 if there was none.
 	PreviousTtlMs uint64 `protobuf:"varint,8,opt,name=previous_ttl_ms,json=previousTtlMs,proto3" json:"previous_ttl_ms,omitempty"`
-	// If the request has an id: the room's current Room.ids_reach_ms.
-	IdsReachMs    uint64 `protobuf:"varint,9,opt,name=ids_reach_ms,json=idsReachMs,proto3" json:"ids_reach_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1038,13 +1036,6 @@ func (x *WriteStateResponse) GetDuplicate() ContentMatch {
 func (x *WriteStateResponse) GetPreviousTtlMs() uint64 {
 	if x != nil {
 		return x.PreviousTtlMs
-	}
-	return 0
-}
-
-func (x *WriteStateResponse) GetIdsReachMs() uint64 {
-	if x != nil {
-		return x.IdsReachMs
 	}
 	return 0
 }
@@ -1782,7 +1773,7 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\vkeep_expiry\x18\n" +
 	" \x01(\bR\n" +
 	"keepExpiryB\x0e\n" +
-	"\f_if_revision\"\xdf\x02\n" +
+	"\f_if_revision\"\xd1\x02\n" +
 	"\x12WriteStateResponse\x121\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x17.unibus.v1.WriteOutcomeR\aoutcome\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x1a\n" +
@@ -1791,11 +1782,10 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\tpaused_ms\x18\x05 \x01(\x04R\bpausedMs\x12\x16\n" +
 	"\x06leader\x18\x06 \x01(\x04R\x06leader\x12:\n" +
 	"\tduplicate\x18\a \x01(\x0e2\x17.unibus.v1.ContentMatchH\x00R\tduplicate\x88\x01\x01\x12&\n" +
-	"\x0fprevious_ttl_ms\x18\b \x01(\x04R\rpreviousTtlMs\x12 \n" +
-	"\fids_reach_ms\x18\t \x01(\x04R\n" +
-	"idsReachMsB\f\n" +
+	"\x0fprevious_ttl_ms\x18\b \x01(\x04R\rpreviousTtlMsB\f\n" +
 	"\n" +
-	"_duplicate\"h\n" +
+	"_duplicateJ\x04\b\t\x10\n" +
+	"R\fids_reach_ms\"h\n" +
 	"\x0fGetStateRequest\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12(\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x14.unibus.v1.StateKindR\x04kind\x12\x12\n" +

@@ -63,10 +63,6 @@ type Publisher struct {
 	wake  chan struct{}
 	// sender belongs to the goroutine, and to the holder of the lock while none runs.
 	sender sender
-	// idsReachMs is the time for which the room remembers every message id, by the nodes' latest answer.
-	idsReachMs atomic.Uint64
-	// preferred is the id of the node at which publishing is fastest, or 0.
-	preferred atomic.Uint64
 	// isDismissed makes the publisher rest and leave its group as soon as it has no work.
 	isDismissed atomic.Bool
 
@@ -93,7 +89,6 @@ func (g *Group) New(keys *e2e.Keys, room *v1.Room, protection e2e.Protection) *P
 	p := &Publisher{group: g, conn: g.conn, wake: make(chan struct{}, 1), producer: signed.Random(producerBytes)}
 	p.sender = sender{Publisher: p, keys: keys, room: room, number: 1}
 	p.preferred.Store(room.Leader)
-	p.idsReachMs.Store(room.IdsReachMs)
 	p.sender.isEncrypted = protection == e2e.Keyrings
 	if protection == e2e.Signed {
 		p.sender.signer = keys.NewSigner(string(room.RoomId))
@@ -117,9 +112,6 @@ func (p *Publisher) KeepProducer() {
 	defer p.mu.Unlock()
 	p.keepsProducer = true
 }
-
-// IDsReach returns the time for which the room remembers every message id, or 0 if no node has stated it.
-func (p *Publisher) IDsReach() time.Duration { return transport.Duration(p.idsReachMs.Load()) }
 
 // Hold counts one more message as unanswered, until release is called.
 func (p *Publisher) Hold() (release func()) {

@@ -515,9 +515,6 @@ func (s *sender) reject(messages []*Message, err *fault.Error) {
 }
 
 func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, answer *v1.PublishResponse) {
-	if answer.IdsReachMs > 0 {
-		s.idsReachMs.Store(answer.IdsReachMs)
-	}
 	first := max(outcome.GetStored().GetFirstSequence(), outcome.GetDuplicate().GetFirstSequence())
 	for i, m := range messages {
 		if first > 0 {
