@@ -72,7 +72,7 @@ impl Feature {
             Action::Admit(..) | Action::Dismiss(_) => Self::Members,
             Action::ToggleGrant => Self::Grants,
             Action::PublishWithId(Content::Delayed) => Self::Delays,
-            Action::PublishWithId(_) => Self::Ids,
+            Action::PublishWithId(_) | Action::ChangeIdWindow { .. } => Self::Ids,
             Action::PutFile(_) | Action::BrokenUpload { .. } => Self::Files,
             Action::PurgeWithinFile => return vec![Self::Files, Self::Deletion],
             Action::Delay(_) => Self::Delays,
@@ -190,6 +190,13 @@ pub fn route(seed: u64) -> Route {
         let action = Action::OrdinaryChanges { protection, is_queue: draw.one_in(2) };
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, action));
+    }
+
+    draw.random = Random::stream(seed, "walk.id-windows", 0);
+    if draw.one_in(4) {
+        let action = Action::ChangeIdWindow { outlasts: draw.one_in(4) };
+        let at = draw.random.below(honest as u64) as usize;
+        draw.steps.insert(at, Step(User::Ada, Place::A, action));
     }
 
     draw.random = Random::stream(seed, "walk.extracts", 0);

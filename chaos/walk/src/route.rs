@@ -110,6 +110,10 @@ pub enum Action {
     PublishWithTtls(u64),
     /// Publishes under the user's id for this kind of content, and then other content, without and with keep-first.
     PublishWithId(Content),
+    /// Repeats ids in a room of the admin whose id window changes. With `outlasts`, it waits until they are forgotten.
+    ChangeIdWindow {
+        outlasts: bool,
+    },
     /// Stores a file of this number of KiB.
     PutFile(usize),
     /// Breaks off an upload into a room of the user. A silent upload does not tell the nodes.

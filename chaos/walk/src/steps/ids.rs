@@ -116,7 +116,7 @@ impl World {
                 Err(error) => return self.judge(place, self.model.may_publish(user, place), began, error).await,
             };
 
-        // A first attempt is skipped too if its answer was lost. No room of a walk has enough ids to forget any early.
+        // A first attempt is skipped too if its answer was lost.
         let is_right = match answer.content {
             None => !answer.is_skipped,
             Some(Comparison::Same) => true,

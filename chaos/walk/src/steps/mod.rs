@@ -6,6 +6,7 @@ mod clocks;
 mod consumers;
 mod drain;
 mod extract;
+mod id_window;
 mod ids;
 mod jobs;
 mod operator;
@@ -92,6 +93,7 @@ impl World {
             Action::OrdinaryChanges { protection, is_queue } => {
                 self.ordinary_changes(user, protection, is_queue).boxed_local()
             }
+            Action::ChangeIdWindow { outlasts } => self.change_id_window(outlasts).boxed_local(),
             Action::Extract(protection) => self.extract(user, protection).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),

@@ -54,7 +54,7 @@ pub struct Sender {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Wish {
     Create(String, RoomSettings),
-    /// Changes the retention of a room to that of these settings, and nothing else.
+    /// Changes the retention and the id window of a room to those of these settings, and nothing else.
     Keep(String, RoomSettings),
     Close(String),
     AddSpareAdmin(String),

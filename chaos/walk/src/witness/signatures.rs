@@ -100,6 +100,7 @@ impl Witness {
         let is_asked = asked.is_some_and(|settings| {
             event.policy == Some(settings.policy)
                 && event.guests == settings.guests
+                && event.id_window_ms == settings.id_window_ms()
                 && event.until_acked() == settings.until_acked.unwrap_or_default()
                 && event.keyrings() == settings.keyrings.unwrap_or(settings.policy.encrypt)
         });
@@ -258,8 +259,8 @@ fn asks_for(wish: &Wish, room: &Room, before: Option<&Roster>, event: &RosterEve
         (Wish::Close(subject), RosterOp::Close) => (subject, true),
         (Wish::Keep(subject, settings), RosterOp::Policy) => {
             let policy = RoomPolicy { retention: settings.policy.retention, ..room.policy };
-            let signed = (event.policy, event.until_acked, event.keyrings, event.guests);
-            (subject, signed == (Some(policy), settings.until_acked, None, None))
+            let signed = (event.policy, event.until_acked, event.keyrings, event.guests, event.id_window_ms);
+            (subject, signed == (Some(policy), settings.until_acked, None, None, settings.id_window_ms()))
         }
         (Wish::Member(subject, named, None), RosterOp::Remove | RosterOp::Leave) => (subject, *named == user),
         (Wish::Member(subject, named, Some(role)), RosterOp::Add | RosterOp::Role) => {
