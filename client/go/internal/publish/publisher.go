@@ -63,6 +63,8 @@ type Publisher struct {
 	wake  chan struct{}
 	// sender belongs to the goroutine, and to the holder of the lock while none runs.
 	sender sender
+	// preferred is the id of the node at which publishing is fastest, or 0.
+	preferred atomic.Uint64
 	// isDismissed makes the publisher rest and leave its group as soon as it has no work.
 	isDismissed atomic.Bool
 
