@@ -106,7 +106,10 @@ impl<E: Env> Service<E> {
             Some(Change::BeforeTimeMs(time_ms)) => preview_purge(self.end_of_purge_before(&permit, time_ms).await?),
             Some(Change::Settings(settings)) => {
                 let too_old_below = self.end_of_newly_too_old(&permit, settings.retention).await?;
-                replica.view(|machine| machine.preview_settings(permit.room, settings, too_old_below))
+                let oldest_id_ms = replica.view(|machine| machine.oldest_id_ms(permit.room));
+                let oldest_id_age_ms = oldest_id_ms.map_or(0, |stored_ms| self.now_ms().saturating_sub(stored_ms));
+                let preview = replica.view(|machine| machine.preview_settings(permit.room, settings, too_old_below));
+                preview.map(|preview| PreviewDeletionResponse { oldest_id_age_ms, ..preview })
             }
             None => return Err(Failure::invalid("change: not set, expected a sequence, a time or settings")),
         };
