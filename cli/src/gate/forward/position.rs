@@ -5,13 +5,14 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use unibus_host::files::data_dir;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 
 use super::Forward;
 use crate::base::output::hex;
-use crate::gate::{Gate, data_dir};
+use crate::gate::Gate;
 
 /// The position of the first message that an outgoing webhook has not posted yet.
 #[derive(Clone, Copy, PartialEq)]
