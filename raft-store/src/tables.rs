@@ -16,6 +16,7 @@ use crate::faults::Faults;
 
 mod cache;
 mod checked;
+mod gaps;
 mod hash;
 #[cfg(any(test, feature = "testing"))]
 mod memory;
@@ -26,6 +27,7 @@ mod tests;
 
 use cache::RowCache;
 pub use checked::{CheckedRows, FIRST_ROW, MARKER_KEY, Seal};
+use gaps::Gaps;
 pub use hash::StateHash;
 #[cfg(any(test, feature = "testing"))]
 pub use memory::MemoryTables;
@@ -73,6 +75,7 @@ pub struct Tables {
     open: Overlay,
     sealed: Option<Arc<Overlay>>,
     cache: Mutex<RowCache>,
+    gaps: Mutex<Gaps>,
     tree: CheckedRows,
     sum: RowSum,
     /// The rows that have changed since the hash and totals in `sum` were last updated. Each key maps to the row's old
@@ -89,6 +92,7 @@ impl Tables {
             open: Overlay::default(),
             sealed: None,
             cache: Mutex::new(RowCache::new(cache_bytes)),
+            gaps: Mutex::default(),
             tree,
             sum,
             unhashed_changes: BTreeMap::new(),
@@ -202,6 +206,7 @@ impl Rows for Tables {
     }
 
     fn put(&mut self, key: Vec<u8>, value: Bytes) {
+        self.gaps.get_mut().note_row(&key);
         self.set_row(key.into(), Some(value));
     }
 
@@ -211,10 +216,18 @@ impl Rows for Tables {
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
         let from = from.max(&FIRST_ROW);
-        if from >= to || limit == 0 {
+        let gap_end = self.gaps.lock().end_after(from);
+        let start = gap_end.as_deref().unwrap_or(from);
+        if start >= to || limit == 0 {
             return vec![];
         }
+
         let layers = [Some(&self.open), self.sealed.as_deref()];
-        scan::merge_layers(&self.tree, layers, (from, to), limit).unwrap_or_else(|error| self.panic_on_damage(&error))
+        let scanned = scan::merge_layers(&self.tree, layers, (start, to), limit);
+        let scanned = scanned.unwrap_or_else(|error| self.panic_on_damage(&error));
+        if scanned.leading_deletions >= gaps::DELETED_ROWS_MIN {
+            self.gaps.lock().add(from, scanned.rows.first().map_or(to, |(key, _)| &key[..]));
+        }
+        scanned.rows
     }
 }

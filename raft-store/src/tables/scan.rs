@@ -38,6 +38,13 @@ impl TreeRange<'_> {
     }
 }
 
+/// The result of a scan.
+pub(super) struct Scanned {
+    pub rows: Vec<TreeRow>,
+    /// Number of deleted rows that the scan has passed before its first row.
+    pub leading_deletions: usize,
+}
+
 /// Returns the first `limit` rows of a non-empty key range. The in-memory changes in `layers`, newest first, override
 /// the rows in `tree`.
 pub(super) fn merge_layers(
@@ -45,7 +52,7 @@ pub(super) fn merge_layers(
     layers: [Option<&Overlay>; 2],
     (from, to): (&[u8], &[u8]),
     limit: usize,
-) -> io::Result<Vec<TreeRow>> {
+) -> io::Result<Scanned> {
     let page_rows = limit.clamp(ROWS_PER_READ_BOUNDS.0, ROWS_PER_READ_BOUNDS.1);
     let mut range =
         TreeRange { tree, from: from.to_vec(), to, page: vec![].into_iter(), page_rows, has_more_pages: true };
@@ -53,6 +60,7 @@ pub(super) fn merge_layers(
         layers.map(|layer| layer.into_iter().flat_map(|layer| layer.range(from, to)).peekable());
     let mut stored = range.next()?;
     let mut rows = vec![];
+    let mut leading_deletions = 0;
     while rows.len() < limit {
         let keys = [newest.peek().map(|row| row.0), older.peek().map(|row| row.0), stored.as_ref().map(|row| &row.0)];
         let Some(key) = keys.into_iter().flatten().min().cloned() else { break };
@@ -64,11 +72,12 @@ pub(super) fn merge_layers(
             None => None,
         };
         let (in_older, in_newest) = (take_change_for_key(&mut older, &key), take_change_for_key(&mut newest, &key));
-        if let Some(value) = in_newest.or(in_older).unwrap_or(in_tree) {
-            rows.push((key, value));
+        match in_newest.or(in_older).unwrap_or(in_tree) {
+            Some(value) => rows.push((key, value)),
+            None => leading_deletions += usize::from(rows.is_empty()),
         }
     }
-    Ok(rows)
+    Ok(Scanned { rows, leading_deletions })
 }
 
 /// Consumes and returns the next in-memory change of `layer` if it is for `key`. `Some(None)` means that the row was

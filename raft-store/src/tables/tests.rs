@@ -43,6 +43,8 @@ impl MemoryTree {
 enum Change {
     Put(u8, u8),
     Delete(u8),
+    /// Puts and deletes a range of rows, as a queue does.
+    Drain(u8, u8),
     Hash,
     Scan(u8, u8, usize),
     Seal,
@@ -55,6 +57,7 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
     let change = prop_oneof![
         8 => (1..40u8, any::<u8>()).prop_map(|(key, value)| Change::Put(key, value)),
         4 => (1..40u8).prop_map(Change::Delete),
+        1 => (1..20u8, 20..40u8).prop_map(|(from, to)| Change::Drain(from, to)),
         2 => Just(Change::Hash),
         3 => (0..40u8, 0..42u8, 0..12usize).prop_map(|(from, to, limit)| Change::Scan(from, to, limit)),
         1 => Just(Change::Seal),
@@ -90,6 +93,13 @@ impl Both {
             Change::Delete(key) => {
                 self.tables.delete(&[key]);
                 self.memory.delete(&[key]);
+            }
+            Change::Drain(from, to) => {
+                for key in from..to {
+                    self.step(&Change::Put(key, 1));
+                    self.step(&Change::Delete(key));
+                }
+                self.step(&Change::Scan(from, 42, 1));
             }
             Change::Hash => assert_eq!(self.tables.state_hash(), self.memory.state_hash()),
             Change::Scan(from, to, limit) => {
@@ -159,6 +169,27 @@ fn a_long_scan_goes_over_many_pages() {
     assert_eq!(both.tables.scan(&[1], &[2], usize::MAX).len(), 1_500);
     assert_eq!(both.tables.scan(&[1], &[2], 700).len(), 700);
     assert_eq!(both.tables.scan(&[1], &[2], 1)[0].0[..], [1, 0, 1]);
+}
+
+#[test]
+fn the_scans_of_a_queue_pass_few_deleted_rows() {
+    let key = |n: u16| [&[1], &n.to_be_bytes()[..]].concat();
+    let mut both = Both::new();
+    (0..3_000).for_each(|n| both.tables.put(key(n), Bytes::new()));
+    both.step(&Change::Seal);
+    both.step(&Change::Written);
+
+    let tables = &mut both.tables;
+    for n in 0..3_000 {
+        let start = tables.gaps.lock().end_after(&[1]).unwrap_or(Bytes::from_static(&[1]));
+        let passed = tables.open.range(&start, &key(n)).count();
+        assert!(passed <= gaps::DELETED_ROWS_MIN, "the scan for row {n} passes {passed} deleted rows");
+        assert_eq!(tables.scan(&[1], &[2], 1)[0].0, key(n));
+        tables.delete(&key(n));
+    }
+    assert!(tables.scan(&[1], &[2], 1).is_empty());
+    tables.put(key(7), Bytes::new());
+    assert_eq!(tables.scan(&[1], &[2], 9), [(Bytes::from(key(7)), Bytes::new())]);
 }
 
 /// P9: values that are flipped, cut, or in the place of another one.
