@@ -103,3 +103,29 @@ fn a_schedule_goes_on_once_most_clocks_are_corrected() {
         eventually("the schedule fires", || beat().firings >= firings + 5).await;
     });
 }
+
+#[test]
+fn deadlines_that_are_close_together_share_a_commit() {
+    const COUNT: u64 = 300;
+
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create(SUBJECT).await;
+        let first_ms = now_ms() + 60_000;
+        for number in 0..COUNT {
+            let timetable = Some(Timetable { times: Some(Times::AtMs(first_ms + number)) });
+            let terms = StateTerms { timetable, ..StateTerms::default() };
+            put(&alice, &room, StateKind::Schedule, &format!("s{number}"), terms).await;
+        }
+        let replica = alice.service.shards().group(shard_of(&room)).unwrap();
+        sleep::<SimEnv>(Duration::from_millis(first_ms - 100 - now_ms())).await;
+        let before = replica.applied_index();
+
+        sleep::<SimEnv>(Duration::from_millis(COUNT + 300)).await;
+
+        assert_eq!(alice.get(&room).await.unwrap().head, COUNT);
+        let commits = replica.applied_index() - before;
+        assert!(commits <= COUNT / 10 + 5, "{commits} commits");
+    });
+}

@@ -10,7 +10,7 @@ use unibus_machine::StateDeadlines;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::log::{StateTick, proposal::Command};
 use unibus_proto::v1::{DeviceEnd, DeviceList, EndedDevice};
-use unibus_raft_store::env::{Env, sleep, spawn};
+use unibus_raft_store::env::{Env, now, sleep, spawn};
 
 use super::{Shards, clock};
 use crate::failure::Failure;
@@ -20,13 +20,18 @@ use crate::failure::Failure;
 const DEADLINE_LOOKAHEAD: Duration = Duration::from_secs(2);
 /// Maximum time to sleep while waiting for a deadline, so that a newly added, earlier deadline is noticed.
 const DEADLINE_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time from one tick of the timer to the next. A tick is a commit, so deadlines that are this close share one.
+const TICK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 impl<E: Env> Shards<E> {
     /// Starts a task that expires a group's keys and locks and fires its schedules at their exact deadlines. Does
     /// nothing if this node does not lead the group, no deadline is near, or the task is already running.
     pub(crate) fn start_state_deadline_timer(&self, group: GroupId) -> Result<(), Failure> {
-        if self.time_until_state_deadline(group)?.is_none()
-            || self.slot(group)?.has_state_timer.swap(true, Ordering::Relaxed)
+        // Each write with a deadline gets here, and most find the task running.
+        let has_timer = &self.slot(group)?.has_state_timer;
+        if has_timer.load(Ordering::Relaxed)
+            || self.time_until_state_deadline(group)?.is_none()
+            || has_timer.swap(true, Ordering::Relaxed)
         {
             return Ok(());
         }
@@ -45,11 +50,13 @@ impl<E: Env> Shards<E> {
     async fn tick_at_deadlines(&self, group: GroupId) -> Result<(), Failure> {
         while let Some(wait) = self.time_until_state_deadline(group)? {
             if wait.is_zero() {
+                let began = now::<E>();
                 self.tick_state(group).await?;
                 // A postponed schedule stays due. It is tried again with the next look for deadlines.
                 if !self.devices_with_postponed_schedules(group, self.log_and_agreed_ms(group)?)?.is_empty() {
                     break;
                 }
+                sleep::<E>(TICK_INTERVAL_MIN.saturating_sub(now::<E>() - began)).await;
             } else {
                 sleep::<E>(wait.min(DEADLINE_RECHECK_INTERVAL)).await;
             }
