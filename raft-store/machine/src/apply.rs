@@ -35,6 +35,7 @@ use crate::meta::recovery;
 use crate::meta::spare;
 use crate::meta::user;
 use crate::publish;
+use crate::publish::ids::IdFilter;
 use crate::room;
 use crate::room::epoch;
 use crate::room::files;
@@ -51,12 +52,20 @@ pub struct Machine {
     pub(crate) rows: Box<dyn Rows>,
     pub(crate) segment_bytes_max: u64,
     pub(crate) limits: Limits,
+    pub(crate) id_filter: IdFilter,
 }
 
 impl Machine {
     /// Creates the state machine of one Raft group on top of `rows`, the key-value store that holds all its state.
     pub fn new(group: GroupId, cluster: ClusterId, rows: impl Rows) -> Self {
-        Self { group, cluster, rows: Box::new(rows), segment_bytes_max: SEGMENT_BYTES, limits: Limits::default() }
+        Self {
+            group,
+            cluster,
+            rows: Box::new(rows),
+            segment_bytes_max: SEGMENT_BYTES,
+            limits: Limits::default(),
+            id_filter: IdFilter::default(),
+        }
     }
 
     /// Sets the size in bytes at which a segment is completed and a new one is started. All replicas of a cluster must
@@ -72,7 +81,7 @@ impl Machine {
 
     /// Returns a machine with the same group and settings on top of other `rows`, such as a copy of its own.
     pub fn over(&self, rows: impl Rows) -> Self {
-        Self { rows: Box::new(rows), ..*self }
+        Self { rows: Box::new(rows), id_filter: IdFilter::default(), ..*self }
     }
 
     /// Applies the next entry of the group's log, and returns the reply and the events. A rejected command changes

@@ -61,14 +61,14 @@ pub(crate) fn next_deadline(rows: &dyn Rows) -> Option<u64> {
         let (key, _) = rows.scan(&from, &to, 1).into_iter().next()?;
         match Key::parse(&key)? {
             Key::RequestExpiry(at, _) | Key::ProducerExpiry(at, ..) | Key::RetentionDue(at, _) => Some(at),
-            Key::FileDue(at, ..) => Some(at),
+            Key::FileDue(at, ..) | Key::IdLogDue(at, _) => Some(at),
             Key::KeyringDue(at, ..) | Key::TicketDue(at, ..) | Key::IdsDue(at, _) | Key::Expiring(at, ..) => Some(at),
             _ => None,
         }
     };
     DEADLINE_KINDS
         .into_iter()
-        .chain([ordinal::IDS_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING, ordinal::FILE_DUE])
+        .chain([ordinal::IDS_DUE, ordinal::ID_LOG_DUE, ordinal::RETENTION_DUE, ordinal::EXPIRING, ordinal::FILE_DUE])
         .filter_map(first)
         .min()
 }

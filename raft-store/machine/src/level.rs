@@ -97,3 +97,6 @@ pub const ROOM_COPIES_LEVEL: u32 = 15;
 pub const FETCH_AHEAD_LEVEL: u32 = 15;
 /// The feature level from which a room can choose for how long it remembers message ids.
 pub const ID_WINDOW_LEVEL: u32 = 15;
+/// The feature level from which a room keeps its message ids in a packed log, forgets none early, and refuses new ones when
+/// it is full.
+pub const ID_LOG_LEVEL: u32 = 15;

@@ -88,6 +88,7 @@ pub use limits::Limits;
 pub use meta::device::{DeviceListChange, verify_device_list};
 pub use meta::spare::{healing_obstacle, is_superseded, spare_holder};
 pub use meta::user::LOCAL_ACTOR;
+pub use publish::ids::RememberedId;
 pub use publish::sealed_with;
 pub use publish::signature::not_signed;
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};

@@ -12,6 +12,7 @@ use crate::level::{
     WORK_QUEUES_LEVEL,
 };
 use crate::limits::Limits;
+use crate::publish::ids::IdFilter;
 use crate::rows::{self, Rows};
 
 /// The reply to a command.
@@ -24,6 +25,7 @@ pub(crate) struct Step<'a> {
     pub(crate) cluster: ClusterId,
     pub(crate) segment_bytes_max: u64,
     pub(crate) limits: Limits,
+    pub(crate) id_filter: &'a mut IdFilter,
     /// Working copy of the group's row. It is written back once, when the step finishes.
     pub(crate) group: GroupRow,
     pub(crate) events: Vec<Event>,
@@ -46,6 +48,7 @@ impl<'a> Step<'a> {
             cluster: machine.cluster,
             segment_bytes_max: machine.segment_bytes_max,
             limits: machine.limits,
+            id_filter: &mut machine.id_filter,
             group,
             events: Vec::new(),
             before,
@@ -128,6 +131,7 @@ impl<'a> Step<'a> {
         if self.group != self.before {
             rows::put(self.rows, &Key::Group, &self.group);
         }
+        self.id_filter.maintain(self.rows, self.group.message_ids);
         let reply = log::Reply { at_ms: self.group.at_ms, reply: Some(answer) };
         Applied { reply, events: self.events }
     }

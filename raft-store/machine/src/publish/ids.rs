@@ -4,47 +4,49 @@
 //! accepted. A repeated batch therefore completes an interrupted one, and two producers that send the same batch at
 //! once store each message once.
 //!
-//! Each id has a row, keyed by the id's hash. Pages list the hashes in their order of arrival, and ticks delete the
-//! oldest page: after [`MESSAGE_ID_LIFETIME`], or after [`MESSAGE_ID_LIFETIME_MIN`] while the room has too many ids.
-//! `apply` never refuses an id for lack of space, because the refusal would consume the producer's message number.
-//! Instead, a node slows the publishers down before it proposes their messages ([`Machine::takes_ids`]).
+//! A room remembers each id for its id window. It appends the ids to a [`log`] of packed [`chunk`]s, and finds them
+//! through an [`index`]. A [`filter`] in memory spares new ids that search. A full room refuses new ids.
 
-use prost::Message as _;
-use unibus_proto::fields::{invalid, require};
+mod chunk;
+mod filter;
+mod index;
+mod log;
+mod own_rows;
+mod saved;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use unibus_proto::code::ErrorCode;
+use unibus_proto::fields::{reject, require};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN};
+use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{BatchProgress, IdPageRow, MessageIdRow, ProducerRow, RoomIdsRow, RoomRow};
+use unibus_proto::reason::phrase::TOO_MANY_IDS;
+use unibus_proto::row::{BatchProgress, MessageIdRow, ProducerRow, RoomRow};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject, SavedId};
+use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
 use unibus_trust::mutants;
 
+pub(crate) use self::filter::IdFilter;
+pub use self::saved::RememberedId;
+pub(crate) use self::saved::restore_ids;
+pub(crate) use self::store::IdStore;
 use super::answers::{self, Answers, PriorAnswer};
 use crate::apply::Machine;
-use crate::invariants::{check_each_row, count_rows, ensure};
-use crate::key::{Key, ordinal, range_of_kind};
+use crate::invariants::ensure;
+use crate::key::Key;
+use crate::level::ID_LOG_LEVEL;
+use crate::room::closing::is_closed;
+use crate::room::id_window::id_window_ms;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
-const ID_LIFETIME_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
-const ID_LIFETIME_MIN_MS: u64 = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
-const ROOM_IDS_MAX: u64 = 250_000;
-const SHARD_IDS_MAX: u64 = 500_000;
-/// Number of message ids per stored page of a room's list of recent ids. A page is small enough to rewrite for each
-/// message.
-const IDS_PER_PAGE: usize = 64;
-/// Number of message ids that a room keeps for their full lifetime, even if its shard has too many ids.
-const ROOM_IDS_MIN: u64 = 10_000;
-/// Number of message ids by which a room may exceed its limit before publishers must wait. It equals the number of ids
-/// that publishers at full speed add between two ticks, which delete old ids.
-const ROOM_IDS_EXCESS_MAX: u64 = 10_000;
-/// Maximum number of pages of message ids that one tick deletes, so that a tick cannot stall the Raft group.
-const PAGES_PER_TICK_MAX: usize = 32;
 /// Maximum number of sequence ranges that are recorded for the messages of a batch with one id. It keeps the id's row
 /// below 1 KiB.
 const BATCH_SEQUENCE_RANGES_MAX: usize = 64;
 
-/// The hash under which a message id is stored: the first 16 bytes of the SHA-256 of the id and its scope.
+/// The hash of a message id: the first 16 bytes of the SHA-256 of the id and its scope.
 type IdHash = [u8; 16];
 
 /// Builds the individual id of the message at `index` of a batch, for clusters below [`BATCH_IDS_LEVEL`], which have no
@@ -79,6 +81,8 @@ pub(super) enum IdVerdict {
     Reused,
     /// The message cannot be stored, because an earlier message of its batch is missing.
     Gap,
+    /// The id is new, but the room is full.
+    Refused(Reject),
 }
 
 impl ScopedId<'_> {
@@ -96,14 +100,20 @@ impl ScopedId<'_> {
         std::iter::once(text).chain(alias).map(|text| self.hash(text))
     }
 
-    /// Reads the row of this message id, or returns `None` if the room does not remember the id.
-    pub(crate) fn find(&self, rows: &dyn Rows) -> Option<MessageIdRow> {
-        self.hashes().find_map(|hash| rows::get(rows, &Key::MessageId(self.room, hash)))
+    /// Returns the record of this message id, or `None` if the room does not remember the id.
+    pub(crate) fn find(&self, step: &mut Step<'_>, store: &mut IdStore) -> Option<MessageIdRow> {
+        self.hashes().find_map(|hash| store.find(step, hash))
+    }
+
+    /// Like [`find`](Self::find), outside of `apply`.
+    fn read(&self, rows: &dyn Rows) -> Option<MessageIdRow> {
+        let store = IdStore::open(rows, self.room);
+        self.hashes().find_map(|hash| store.read(rows, hash))
     }
 
     /// Returns whether the room has stored the message with this id.
     pub(super) fn is_stored(&self, rows: &dyn Rows) -> bool {
-        self.find(rows).is_some_and(|row| row.batch.is_none_or(|batch| self.sent.batch_index < batch.stored))
+        self.read(rows).is_some_and(|row| row.batch.is_none_or(|batch| self.sent.batch_index < batch.stored))
     }
 
     /// Compares the content that is sent now with the content for which the id was first used. `crc` is the checksum of
@@ -112,7 +122,9 @@ impl ScopedId<'_> {
         if first.batch.as_ref().map_or(0, |batch| batch.size) != self.sent.batch_size {
             return ContentMatch::Different;
         }
-        let digests = first.content.zip(self.sent.digest).filter(|(first, sent)| first.key_tag == sent.key_tag);
+        let sent =
+            if first.is_content_short { self.sent.digest.map(chunk::shortened_digest) } else { self.sent.digest };
+        let digests = first.content.zip(sent).filter(|(first, sent)| first.key_tag == sent.key_tag);
         let crcs = first.digest.zip(crc).filter(|_| self.sent.batch_index == 0);
         match digests.map(|(first, sent)| first == sent).or(crcs.map(|(first, sent)| first == sent)) {
             Some(true) => ContentMatch::Same,
@@ -121,11 +133,17 @@ impl ScopedId<'_> {
         }
     }
 
-    /// Checks the id of a message that would be stored at `next`, and records the id if it is new. `crc` is `None` for
+    /// Checks the id of a message that would get the room's next sequence, and records the id if it is new. `crc` is `None` for
     /// an encrypted message, whose bytes differ on every attempt.
-    pub(super) fn claim(&self, step: &mut Step<'_>, crc: Option<u32>, next: Sequence) -> IdVerdict {
+    pub(super) fn claim(
+        &self,
+        step: &mut Step<'_>,
+        store: &mut IdStore,
+        room: &RoomRow,
+        crc: Option<u32>,
+    ) -> IdVerdict {
         let index = self.sent.batch_index;
-        let row = self.find(step.rows);
+        let row = self.find(step, store);
         let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
         if let Some(row) = &row {
             let differs = self.compare_content(row, crc) == ContentMatch::Different;
@@ -142,18 +160,21 @@ impl ScopedId<'_> {
 
         let is_batch = self.sent.batch_size > 0;
         let earlier = if is_batch {
-            self.find_legacy_batch_answer(step.rows, crc)
+            self.find_legacy_batch_answer(step, store, crc)
         } else {
             self.find_legacy_producer_answer(step.rows, crc)
         };
         let (claim, sequence, content) = match earlier {
-            None => (IdVerdict::New, next, self.sent.digest),
+            None => (IdVerdict::New, Sequence(room.next_sequence), self.sent.digest),
             Some(PriorAnswer::Stored(sequence)) if is_batch => (IdVerdict::Duplicate(sequence), sequence, None),
             Some(PriorAnswer::Stored(sequence)) => return IdVerdict::Duplicate(sequence),
             Some(_) => return IdVerdict::Reused,
         };
 
         let is_new = row.is_none();
+        if is_new && let Err(reject) = require_space(step, store, room) {
+            return IdVerdict::Refused(reject);
+        }
         let mut row =
             row.unwrap_or(MessageIdRow { sequence: sequence.0, digest: crc, content, ..MessageIdRow::default() });
         if is_batch {
@@ -161,9 +182,9 @@ impl ScopedId<'_> {
             record_batch_message(row.batch.get_or_insert(batch), sequence);
         }
         if is_new {
-            self.remember(step, &row);
+            self.remember(step, store, &row);
         } else {
-            rows::put(step.rows, &Key::MessageId(self.room, self.hash(&self.sent.text)), &row);
+            store.update_batch(step.rows, self.hash(&self.sent.text), row);
         }
         claim
     }
@@ -188,13 +209,18 @@ impl ScopedId<'_> {
     /// Returns the earlier result for this message of a batch if it was stored before the cluster supported batch ids.
     /// Clients then gave each message an id of its own ([`line_id`]), or sent the batch through a producer that stood
     /// in for the id.
-    fn find_legacy_batch_answer(&self, rows: &dyn Rows, crc: Option<u32>) -> Option<PriorAnswer> {
-        let line = Key::MessageId(self.room, self.hash(&line_id(&self.sent.text, self.sent.batch_index)));
-        if let Some(row) = rows::get::<MessageIdRow>(rows, &line) {
+    fn find_legacy_batch_answer(
+        &self,
+        step: &mut Step<'_>,
+        store: &mut IdStore,
+        crc: Option<u32>,
+    ) -> Option<PriorAnswer> {
+        if let Some(row) = store.find(step, self.hash(&line_id(&self.sent.text, self.sent.batch_index))) {
             let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
             return Some(if differs { PriorAnswer::Reused } else { PriorAnswer::Stored(Sequence(row.sequence)) });
         }
 
+        let rows = &*step.rows;
         let number = u64::from(self.sent.batch_index) + 1;
         let (producer, _) =
             self.legacy_producer(rows).filter(|(_, row)| row.user == self.user && number <= row.last_number)?;
@@ -205,58 +231,29 @@ impl ScopedId<'_> {
         }
     }
 
-    /// Remembers a new message id, and its alternative id (alias) if it has one, by storing `row` under both. Also
-    /// schedules their expiry.
-    pub(crate) fn remember(&self, step: &mut Step<'_>, row: &MessageIdRow) {
+    /// Remembers a new message id, and its alternative id (alias) if it has one, by storing `row` under both. Call it
+    /// only after [`find`](Self::find) and [`require_space`].
+    pub(crate) fn remember(&self, step: &mut Step<'_>, store: &mut IdStore, row: &MessageIdRow) {
         for hash in self.hashes() {
-            remember_hash(step, self.room, hash, row, step.now());
+            store.insert(step, hash, row, step.now());
         }
     }
 }
 
-/// Stores `row` under a new hash, and schedules its expiry. Its lifetime counts from `stored_ms`.
-fn remember_hash(step: &mut Step<'_>, room: RoomId, hash: IdHash, row: &MessageIdRow, stored_ms: u64) {
-    rows::put(step.rows, &Key::MessageId(room, hash), row);
-
-    let mut ids: RoomIdsRow = rows::get(step.rows, &Key::RoomIds(room)).unwrap_or_default();
-    let key = Key::IdPage(room, ids.first_page + ids.count / IDS_PER_PAGE as u64);
-    let page: IdPageRow = rows::get(step.rows, &key).unwrap_or_default();
-    let hashes = [&page.hashes[..], &hash].concat().into();
-    rows::put(step.rows, &key, &IdPageRow { hashes, last_ms: stored_ms.max(page.last_ms) });
-    ids.count += 1;
-    step.group.message_ids += 1;
-    save_id_summary(step, room, ids);
+/// Refuses a new id in a full room.
+pub(crate) fn require_space(step: &Step<'_>, store: &IdStore, room: &RoomRow) -> Result<(), Reject> {
+    require(!store.is_full(step), || too_many_ids_error(room, store.oldest_age_ms(step)))
 }
 
-/// Makes a room remember the ids of a backup for the rest of their time. Ids that it knows stay as they are.
-pub(crate) fn restore_ids(
-    step: &mut Step<'_>,
-    (id, room): (RoomId, &RoomRow),
-    saved: &[SavedId],
-) -> Result<(), Reject> {
-    let parsed: Vec<_> = saved.iter().map(|saved| parse_saved_id(room, saved)).collect::<Result<_, _>>()?;
-    for ((hash, row), saved) in parsed.into_iter().zip(saved) {
-        if !rows::exists(step.rows, &Key::MessageId(id, hash)) {
-            remember_hash(step, id, hash, &row, saved.stored_ms.min(step.now()));
-        }
-    }
-    Ok(())
-}
-
-fn parse_saved_id(room: &RoomRow, saved: &SavedId) -> Result<(IdHash, MessageIdRow), Reject> {
-    let malformed = |why: &str| invalid(format!("restore a message id of {}: {why}; use another backup", room.subject));
-    let hash = saved.hash[..].try_into().map_err(|_| malformed("its hash does not have 16 bytes"))?;
-    let row = MessageIdRow::decode(saved.record.clone()).map_err(|_| malformed("its record cannot be decoded"))?;
-    let is_stored = |run: &PartRun| run.first_sequence.saturating_add(run.count.into()) <= room.next_sequence;
-    let is_valid_batch = |batch: &BatchProgress| {
-        (1..=batch.size).contains(&batch.stored)
-            && batch.last_sequence < room.next_sequence
-            && batch.runs.len() <= BATCH_SEQUENCE_RANGES_MAX
-            && batch.runs.iter().all(|run| run.count <= batch.stored && is_stored(run))
-    };
-    let is_valid = row.sequence < room.next_sequence && row.batch.as_ref().is_none_or(is_valid_batch);
-    require(is_valid, || malformed("it names messages that the room has not stored"))?;
-    Ok((hash, row))
+/// Builds the refusal of a new id. It suggests an id window that frees space in a room whose oldest ids have this age.
+pub(super) fn too_many_ids_error(room: &RoomRow, oldest_age_ms: u64) -> Reject {
+    let subject = &room.subject;
+    let minutes = (oldest_age_ms / 2 / 1_000).max(MESSAGE_ID_LIFETIME_MIN.as_secs()) / 60;
+    let message = format!(
+        "the message was not stored: room {subject} {TOO_MANY_IDS}, {ROOM_IDS_MAX}; shorten its id window with \
+         `unibusctl room update {subject} --id-window {minutes}m`, or publish without an id"
+    );
+    reject(ErrorCode::QuotaExceeded, message)
 }
 
 /// Records in a batch's progress that its next message was stored at `sequence`.
@@ -287,115 +284,51 @@ fn sequence_at(row: &MessageIdRow, mut index: u32) -> Sequence {
     Sequence(0)
 }
 
-/// Returns the log time at which a room's oldest page of message ids expires.
-fn oldest_page_expiry_ms(step: &Step<'_>, ids: &RoomIdsRow, oldest: &IdPageRow) -> u64 {
-    let limit = if step.group.message_ids > SHARD_IDS_MAX { ROOM_IDS_MIN } else { ROOM_IDS_MAX };
-    let is_surplus = ids.count >= limit + IDS_PER_PAGE as u64 || mutants::is(mutants::IDS_FORGOTTEN_EARLY);
-    let lifetime_min_ms = if mutants::is(mutants::IDS_FORGOTTEN_EARLY) { 0 } else { ID_LIFETIME_MIN_MS };
-    oldest.last_ms.saturating_add(if is_surplus { lifetime_min_ms } else { ID_LIFETIME_MS })
-}
-
-fn oldest_page(rows: &dyn Rows, room: RoomId, ids: &RoomIdsRow) -> Option<IdPageRow> {
-    rows::get(rows, &Key::IdPage(room, ids.first_page))
-}
-
-/// Stores the count of a room's message ids and the time of their next expiry check, or deletes that row if no id is
-/// left. A scheduled check is only ever moved earlier, because an early check is harmless.
-fn save_id_summary(step: &mut Step<'_>, room: RoomId, mut ids: RoomIdsRow) {
-    let Some(oldest) = oldest_page(step.rows, room, &ids) else { return rows::delete(step.rows, &Key::RoomIds(room)) };
-    let due_ms = oldest_page_expiry_ms(step, &ids, &oldest);
-    if ids.due_ms == 0 || due_ms < ids.due_ms {
-        if ids.due_ms != 0 {
-            rows::delete(step.rows, &Key::IdsDue(ids.due_ms, room));
-        }
-        step.rows.put(Key::IdsDue(due_ms, room).encode(), Default::default());
-        ids.due_ms = due_ms;
+/// Returns the time for which a room remembers an id, in milliseconds. A removed room needs none.
+fn lifetime_ms(step: &Step<'_>, room: RoomId) -> u64 {
+    if mutants::is(mutants::IDS_FORGOTTEN_EARLY) {
+        return 0;
     }
-    rows::put(step.rows, &Key::RoomIds(room), &ids);
+    if step.group.feature_level < ID_LOG_LEVEL {
+        return MESSAGE_ID_LIFETIME.as_millis() as u64;
+    }
+    rows::get(step.rows, &Key::Room(room)).filter(|room| !is_closed(room)).map_or(0, |room| id_window_ms(&room))
 }
 
-/// Deletes the pages of message ids that have expired.
+/// Makes the next tick check a room's ids, because its id window may have changed or the room was removed.
+pub(crate) fn check_soon(step: &mut Step<'_>, room: RoomId) {
+    if step.group.feature_level >= ID_LOG_LEVEL {
+        own_rows::check_soon(step, room);
+        log::check_soon(step, room);
+    }
+}
+
+/// Deletes expired message ids, as many as one tick may.
 pub(crate) fn delete_expired_ids(step: &mut Step<'_>) {
-    let (from, _) = range_of_kind(ordinal::IDS_DUE);
-    let to = Key::IdsDue(step.expiry_clock_ms().saturating_add(1), RoomId([0; 16])).encode();
-    let mut pages_left = PAGES_PER_TICK_MAX;
-    for (key, _) in step.rows.scan(&from, &to, PAGES_PER_TICK_MAX) {
-        let Some(Key::IdsDue(_, room)) = Key::parse(&key) else { unreachable!("{key:?} among the deadlines of ids") };
-        step.rows.delete(&key);
-        let ids = rows::get(step.rows, &Key::RoomIds(room)).expect("a deadline has its ids");
-        let mut ids = RoomIdsRow { due_ms: 0, ..ids };
-        while pages_left > 0
-            && let Some(oldest) = oldest_page(step.rows, room, &ids)
-            && oldest_page_expiry_ms(step, &ids, &oldest) <= step.expiry_clock_ms()
-        {
-            delete_oldest_page(step, room, &mut ids, &oldest);
-            pages_left -= 1;
-        }
-        save_id_summary(step, room, ids);
-    }
-}
-
-fn delete_oldest_page(step: &mut Step<'_>, room: RoomId, ids: &mut RoomIdsRow, page: &IdPageRow) {
-    let (hashes, _) = page.hashes.as_chunks();
-    hashes.iter().for_each(|hash| rows::delete(step.rows, &Key::MessageId(room, *hash)));
-    rows::delete(step.rows, &Key::IdPage(room, ids.first_page));
-    ids.first_page += 1;
-    ids.count -= hashes.len() as u64;
-    ids.forgotten_ms = page.last_ms;
-    step.group.message_ids -= hashes.len() as u64;
+    own_rows::delete_expired(step);
+    log::delete_expired(step);
 }
 
 impl Machine {
     /// Looks up the id of a user's message, batch or file. Call it only on a shard.
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
         let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
-        let Some(row) = id.find(self.rows()) else { return FoundId::default() };
+        let Some(row) = id.read(self.rows()) else { return FoundId::default() };
         let content = id.compare_content(&row, None).into();
         let single = PartRun { first_sequence: row.sequence, count: 1 };
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
     }
 
-    /// Returns whether a room has space to remember more message ids. A room runs out of space only if its ids are too
-    /// young to be deleted, that is, younger than [`MESSAGE_ID_LIFETIME_MIN`]. Call it only on a shard.
-    pub fn takes_ids(&self, room: RoomId) -> bool {
-        rows::get::<RoomIdsRow>(self.rows(), &Key::RoomIds(room))
-            .is_none_or(|ids| ids.count < ROOM_IDS_MAX + ROOM_IDS_EXCESS_MAX)
-    }
-
-    /// Returns how far back from `now_ms` the room still remembers every message id, in milliseconds. Call it only on a
-    /// shard.
-    pub fn ids_reach_ms(&self, room: RoomId, now_ms: u64) -> u64 {
-        let ids: RoomIdsRow = rows::get(self.rows(), &Key::RoomIds(room)).unwrap_or_default();
-        now_ms.saturating_sub(ids.forgotten_ms).min(ID_LIFETIME_MS)
+    /// Returns the log time from which the id window of a room's oldest message ids counts, or `None` if it has none. Call
+    /// it only on a shard.
+    pub fn oldest_id_ms(&self, room: RoomId) -> Option<u64> {
+        IdStore::open(self.rows(), room).oldest_ms(self.rows())
     }
 }
 
-/// Checks that each room's stored list of message ids matches the ids' own rows, and that each room with ids has
-/// exactly one scheduled expiry check.
+/// Checks the stored message ids, and the shard's count of them.
 pub(crate) fn check_invariants(machine: &Machine) -> Result<(), String> {
-    let rows = machine.rows();
-    let mut listed = 0;
-    let mut pages = 0;
-    let mut rooms = 0;
-    check_each_row::<RoomIdsRow>(rows, &[ordinal::ROOM_IDS], |key, ids| {
-        let Key::RoomIds(room) = key else { return Ok(()) };
-        ensure(rows::exists(rows, &Key::IdsDue(ids.due_ms, room)), || "it has no deadline".into())?;
-        let page_count = ids.count.div_ceil(IDS_PER_PAGE as u64);
-        let mut found = 0;
-        for page in ids.first_page..ids.first_page + page_count {
-            let page: IdPageRow = rows::get(rows, &Key::IdPage(room, page)).ok_or("a page is missing")?;
-            for hash in page.hashes.as_chunks().0 {
-                ensure(rows::exists(rows, &Key::MessageId(room, *hash)), || "a listed id is missing".into())?;
-                found += 1;
-            }
-        }
-        listed += found;
-        pages += page_count;
-        rooms += 1;
-        ensure(found == ids.count && found > 0, || format!("{found} ids, counted {}", ids.count))
-    })?;
-    let found = [ordinal::MESSAGE_ID, ordinal::ID_PAGE, ordinal::IDS_DUE].map(|kind| count_rows(rows, &[kind]));
-    ensure(found == [listed, pages, rooms], || format!("ids, pages, deadlines: {found:?}, listed {listed}"))?;
+    let found = own_rows::check_invariants(machine.rows())? + log::check_invariants(machine)?;
     let counted = machine.group_row().message_ids;
-    ensure(listed == counted, || format!("{listed} message ids, but the group counts {counted}"))
+    ensure(found == counted, || format!("{found} message ids, but the group counts {counted}"))
 }

@@ -38,7 +38,7 @@ use crate::key::Key;
 use crate::level::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
 use crate::publish::answers::PriorAnswer;
-use crate::publish::ids::{IdKind, IdVerdict, ScopedId};
+use crate::publish::ids::{IdKind, IdStore, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
 use crate::room::access;
 use crate::room::closing;
@@ -74,10 +74,13 @@ struct CachedRoom {
     row: RoomRow,
     is_changed: bool,
     pending_skips: PendingSkips,
+    /// Opened by the first message that has an id.
+    message_ids: Option<IdStore>,
 }
 
 impl BatchCache {
-    fn flush(self, step: &mut Step<'_>) {
+    fn flush(mut self, step: &mut Step<'_>) {
+        self.rooms.values_mut().filter_map(|room| room.message_ids.take()).for_each(|store| store.save(step.rows));
         let mut budget = retention::DeletionBudget::default();
         for (id, mut room) in self.rooms.into_iter().filter(|(_, room)| room.is_changed) {
             room.pending_skips.flush(step, (id, &room.row));
@@ -159,7 +162,12 @@ impl<'a> GroupPublisher<'a> {
             Entry::Occupied(room) => room.into_mut(),
             Entry::Vacant(place) => {
                 let row = rows::get(step.rows, &Key::Room(ids.room)).ok_or_else(|| room_not_found(ids.room))?;
-                place.insert(CachedRoom { row, is_changed: false, pending_skips: PendingSkips::default() })
+                place.insert(CachedRoom {
+                    row,
+                    is_changed: false,
+                    pending_skips: PendingSkips::default(),
+                    message_ids: None,
+                })
             }
         };
         let denied = cache.denied.entry((ids.room, ids.user.clone()));
@@ -246,7 +254,8 @@ impl<'a> GroupPublisher<'a> {
         }
         if let Some(sent) = &message.id {
             let id = ScopedId { room: self.ids.room, user: self.ids.user.as_str(), kind: IdKind::Message, sent };
-            let verdict = id.claim(step, sealed.is_none().then_some(content), Sequence(self.room.row.next_sequence));
+            let store = self.room.message_ids.get_or_insert_with(|| IdStore::open(step.rows, id.room));
+            let verdict = id.claim(step, store, &self.room.row, sealed.is_none().then_some(content));
             if !matches!(verdict, IdVerdict::New) {
                 self.abandon_upload(step, upload);
             }
@@ -257,6 +266,7 @@ impl<'a> GroupPublisher<'a> {
                 }
                 IdVerdict::Reused => return self.reject_message(step, id_reused_error(), digest),
                 IdVerdict::Gap => return self.reject_message(step, batch_gap_error(), digest),
+                IdVerdict::Refused(reject) => return self.reject_message(step, reject, digest),
             }
         }
 
@@ -354,7 +364,9 @@ impl<'a> GroupPublisher<'a> {
             }
             PriorAnswer::Stored(sequence) => Outcome::Duplicate(Stored { first_sequence: sequence.0 }),
             PriorAnswer::Forgotten => Outcome::Duplicate(Stored { first_sequence: 0 }),
-            PriorAnswer::Refused(code) => Outcome::Reject(rebuild_reject(&code, &self.ids, message, body_max)),
+            PriorAnswer::Refused(code) => {
+                Outcome::Reject(rebuild_reject(&code, &self.ids, &self.room.row, message, body_max))
+            }
             PriorAnswer::Reused => Outcome::Reject(reject(
                 ErrorCode::IdReused,
                 format!(
@@ -475,7 +487,13 @@ fn load_or_open_producer(
 
 /// Rebuilds the rejection of a retried message from its stored error code. The text does not depend on anything that
 /// may have changed since.
-fn rebuild_reject(code: &str, ids: &PublisherIds, message: &OutgoingMessage, body_max: usize) -> Reject {
+fn rebuild_reject(
+    code: &str,
+    ids: &PublisherIds,
+    room: &RoomRow,
+    message: &OutgoingMessage,
+    body_max: usize,
+) -> Reject {
     let before = || Reject { code: code.into(), message: "refused before".into(), ..Reject::default() };
     match code.parse() {
         Ok(ErrorCode::RoomNotFound) => room_not_found(ids.room),
@@ -484,6 +502,9 @@ fn rebuild_reject(code: &str, ids: &PublisherIds, message: &OutgoingMessage, bod
         Ok(ErrorCode::EpochStale) => stale_epoch_error(),
         Ok(ErrorCode::OutOfRange) if message.upload.is_some() && message.reply_to.is_none() => {
             files::parts_lost_error()
+        }
+        Ok(ErrorCode::QuotaExceeded) if message.id.is_some() && message.upload.is_none() => {
+            ids::too_many_ids_error(room, 0)
         }
         Ok(ErrorCode::QuotaExceeded) => files::file_too_large_error(),
         Ok(ErrorCode::OutOfRange) => reply_target_lost_error(message),

@@ -23,6 +23,7 @@ use crate::event::Event;
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
 use crate::level::SUCCESSION_LEVEL;
 use crate::meta::{audit, directory};
+use crate::publish::ids;
 use crate::room::access;
 use crate::room::retention::{self, DeletionBudget};
 use crate::rows::{self, Rows};
@@ -48,6 +49,7 @@ pub(crate) fn mark_room_removed(step: &mut Step<'_>, id: RoomId, room: &mut Room
     room.closed_ms = step.now().max(1);
     room.purged_below = room.next_sequence;
     room.unpurged = None;
+    ids::check_soon(step, id);
     let orphaned = state::orphans::find_held_locks(step, id, &room.subject).unwrap_or_default();
     rows::put(step.rows, &Key::PendingRemoval(id), &orphaned);
     step.events.push(Event::RoomClosed { room: id });

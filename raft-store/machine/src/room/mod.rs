@@ -33,6 +33,7 @@ use crate::e2e::keyring::invitees;
 use crate::event::Event;
 use crate::key::Key;
 use crate::level::{GUESTS_LEVEL, ID_WINDOW_LEVEL, KEY_ENDS_LEVEL};
+use crate::publish::ids;
 use crate::room::roster::verify_roster;
 use crate::room::timeline::Appender;
 use crate::rows::{self, Rows};
@@ -128,6 +129,7 @@ fn apply_roster_change(step: &mut Step<'_>, change: RosterChange, event: Signed,
             }
         }
         RosterEffect::Policy { .. } => {
+            ids::check_soon(step, room);
             if !was_queue {
                 // Jobs that were finished meanwhile were not recorded.
                 row.swept_to = 0;

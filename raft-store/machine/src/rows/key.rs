@@ -49,7 +49,7 @@
 //! | 44 | TicketDue: time, room id, keyring id, session id | empty: at the next check of a ticket, which may be gone | shard |
 //! | 45 | MessageId: room id, hash | `MessageIdRow` | shard |
 //! | 46 | IdPage: room id, page | `IdPageRow` | shard |
-//! | 47 | RoomIds: room id | `RoomIdsRow`: of a room that has ids; may outlive the room | shard |
+//! | 47 | RoomIds: room id | `RoomIdsRow`: of a room that has `MessageId` rows; may outlive the room | shard |
 //! | 48 | IdsDue: time, room id | empty: one per `RoomIds`, no later than its oldest page is due | shard |
 //! | 49 | SetAside: room id, handle, 0, name, 0, shelf, sequence | `DeadRow`: a dead letter, its retry, or a reason | shard |
 //! | 50 | Filter: handle, 0, name, 0, filter | `FilterRow`: a consumer over a filter | shard |
@@ -73,6 +73,10 @@
 //! | 75 | LockPauses: subject | `LockPausesRow`: the locks that were held in its removed rooms | shard |
 //! | 76 | Fired: room id, name | `FiredRow`: the occurrences that a repeating schedule has fired | shard |
 //! | 77 | SkippedRevisions: their end | `SkippedRevisionsRow`: the revisions that an outage has left out | shard |
+//! | 80 | IdLog: room id | `IdLogRow`: of a room that has ids; may outlive the room | shard |
+//! | 81 | IdLogDue: time, room id | empty: one per `IdLog`, no later than its oldest chunk is due | shard |
+//! | 82 | IdChunk: room id, chunk | `IdChunkRow` | shard |
+//! | 83 | IdIndex: room id, depth and first position | `IdIndexRow` | shard |
 //! | 128 | Root | `ClusterRoot`; none until there is one | meta |
 //! | 129 | Certificates: fingerprints of key and root | `CertificatesRow` | meta |
 //! | 130 | OlderClients: handle | `OlderClientsRow` | meta |
@@ -237,6 +241,14 @@ pub enum Key<'a> {
     Fired(RoomId, &'a str),
     /// A range of revisions that the shard has not given out because of an outage, by the revision after it.
     SkippedRevisions(u64),
+    /// The counts, the range of chunks and the next expiry check of a room's log of message ids.
+    IdLog(RoomId),
+    /// The time of the next check for chunks of message ids to delete.
+    IdLogDue(u64, RoomId),
+    /// Message ids of a room that arrived one after another, by the number of their chunk.
+    IdChunk(RoomId, u64),
+    /// A page of the index of a room's message ids. The number has the page's depth above its first position.
+    IdIndex(RoomId, u64),
     /// The cluster's root of trust.
     Root,
     /// The certificates of a user key under one root of trust. The fields are the fingerprints of the key and the root.
@@ -320,6 +332,10 @@ pub mod ordinal {
     pub const LOCK_PAUSES: u8 = 75;
     pub const FIRED: u8 = 76;
     pub const SKIPPED_REVISIONS: u8 = 77;
+    pub const ID_LOG: u8 = 80;
+    pub const ID_LOG_DUE: u8 = 81;
+    pub const ID_CHUNK: u8 = 82;
+    pub const ID_INDEX: u8 = 83;
     pub const ROOT: u8 = 128;
     pub const CERTIFICATES: u8 = 129;
     pub const OLDER_CLIENTS: u8 = 130;
@@ -384,6 +400,10 @@ impl<'a> Key<'a> {
             Self::IdPage(..) => ordinal::ID_PAGE,
             Self::RoomIds(_) => ordinal::ROOM_IDS,
             Self::IdsDue(..) => ordinal::IDS_DUE,
+            Self::IdLog(_) => ordinal::ID_LOG,
+            Self::IdLogDue(..) => ordinal::ID_LOG_DUE,
+            Self::IdChunk(..) => ordinal::ID_CHUNK,
+            Self::IdIndex(..) => ordinal::ID_INDEX,
             Self::SetAside(..) => ordinal::SET_ASIDE,
             Self::Filter(..) => ordinal::FILTER,
             Self::Sweep(..) => ordinal::SWEEP,
@@ -434,6 +454,7 @@ impl<'a> Key<'a> {
             | Self::Room(room)
             | Self::PendingRemoval(room)
             | Self::RoomState(room)
+            | Self::IdLog(room)
             | Self::RoomIds(room) => [head, &room.0].concat(),
             Self::Request(request) => [head, &request.0].concat(),
             Self::RequestExpiry(at, request) => [head, &number(at), &request.0].concat(),
@@ -450,6 +471,8 @@ impl<'a> Key<'a> {
             | Self::Change(room, at)
             | Self::Span(room, at)
             | Self::EpochBump(room, at)
+            | Self::IdChunk(room, at)
+            | Self::IdIndex(room, at)
             | Self::IdPage(room, at) => [head, &room.0, &number(at)].concat(),
             Self::Producer(room, producer) => [head, &room.0, &producer.0].concat(),
             Self::ProducerExpiry(at, room, producer) => [head, &number(at), &room.0, &producer.0].concat(),
@@ -464,7 +487,9 @@ impl<'a> Key<'a> {
             }
             Self::Segment(at) | Self::Audit(at) | Self::SkippedRevisions(at) => [head, &number(at)].concat(),
             Self::Answers(room, producer, page) => [head, &room.0, &producer.0, &number(page)].concat(),
-            Self::RetentionDue(at, room) | Self::IdsDue(at, room) => [head, &number(at), &room.0].concat(),
+            Self::RetentionDue(at, room) | Self::IdsDue(at, room) | Self::IdLogDue(at, room) => {
+                [head, &number(at), &room.0].concat()
+            }
             Self::MessageId(room, hash) => [head, &room.0, &hash].concat(),
             Self::Consumer(room, user, name) | Self::LeftOut(room, user, name) => {
                 [head, &room.0, user.as_bytes(), &[0], name.as_bytes()].concat()
@@ -561,6 +586,10 @@ impl<'a> Key<'a> {
             ordinal::ID_PAGE => Self::IdPage(RoomId(rest.array()?), rest.number()?),
             ordinal::ROOM_IDS => Self::RoomIds(RoomId(rest.array()?)),
             ordinal::IDS_DUE => Self::IdsDue(rest.number()?, RoomId(rest.array()?)),
+            ordinal::ID_LOG => Self::IdLog(RoomId(rest.array()?)),
+            ordinal::ID_LOG_DUE => Self::IdLogDue(rest.number()?, RoomId(rest.array()?)),
+            ordinal::ID_CHUNK => Self::IdChunk(RoomId(rest.array()?), rest.number()?),
+            ordinal::ID_INDEX => Self::IdIndex(RoomId(rest.array()?), rest.number()?),
             ordinal::SET_ASIDE => {
                 Self::SetAside(RoomId(rest.array()?), rest.name()?, rest.name()?, rest.byte()?, rest.number()?)
             }

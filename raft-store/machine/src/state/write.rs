@@ -27,7 +27,7 @@ use crate::e2e::keyring;
 use crate::key::Key;
 use crate::level::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use crate::publish::id_reused_error;
-use crate::publish::ids::{IdKind, ScopedId};
+use crate::publish::ids::{self, IdKind, IdStore, ScopedId};
 use crate::room::access::{self, RoomAccess};
 use crate::room::{closing, is_ephemeral};
 use crate::rows;
@@ -109,7 +109,8 @@ impl AuthorizedWrite {
         let Some(sent) = self.request.id.take() else { return self.apply_write(step, state) };
         let user = self.user.clone();
         let id = ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent };
-        if let Some(first) = id.find(step.rows) {
+        let mut store = IdStore::open(step.rows, state.id);
+        if let Some(first) = id.find(step, &mut store) {
             let content = id.compare_content(&first, None);
             let is_encrypted = self.room.policy.is_some_and(|policy| policy.encrypt);
             require(is_encrypted || content != ContentMatch::Different, id_reused_error)?;
@@ -123,10 +124,13 @@ impl AuthorizedWrite {
             });
         }
 
+        ids::require_space(step, &store, &self.room)?;
         let answer = self.apply_write(step, state)?;
         if answer.outcome() == WriteOutcome::Done {
             let WriteStateResponse { revision, due_ms, .. } = answer;
-            id.remember(step, &MessageIdRow { content: sent.digest, revision, due_ms, ..MessageIdRow::default() });
+            let record = MessageIdRow { content: sent.digest, revision, due_ms, ..MessageIdRow::default() };
+            id.remember(step, &mut store, &record);
+            store.save(step.rows);
         }
         Ok(answer)
     }

@@ -2,7 +2,6 @@
 
 use prost::Message;
 use unibus_machine::Event;
-use unibus_machine::key::Key;
 use unibus_machine::level::ROOM_COPIES_LEVEL;
 use unibus_proto::limits::MESSAGE_ID_LIFETIME;
 use unibus_proto::log::proposal::Command;
@@ -134,7 +133,7 @@ fn a_restored_id_is_remembered_for_the_rest_of_its_day() {
     repeat.messages[0].id = Some(Box::new(MessageId { text: "order-17".into(), ..MessageId::default() }));
     assert_eq!(short(&log.publish(repeat)), ["1 duplicate of 2"]);
     log.pass(61_000);
-    assert_eq!(log.machine.rows().get(&Key::MessageId(room_id(ROOM), hash).encode()), None);
+    assert_eq!(log.machine.remembered_ids(room_id(ROOM)).count(), 0);
 }
 
 #[test]

@@ -1,10 +1,15 @@
 //! Message ids: a room stores each id once, for as long as it says.
 
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX};
-use unibus_proto::log::PublishGroup;
-use unibus_proto::v1::{ContentDigest, ContentMatch, MessageId, RoomRole};
+use unibus_machine::Limits;
+use unibus_machine::level::ID_LOG_LEVEL;
+use unibus_proto::limits::MESSAGE_ID_LIFETIME;
+use unibus_proto::log::proposal::Command;
+use unibus_proto::log::{FeatureLevel, PublishGroup};
+use unibus_proto::reason::Reason;
+use unibus_proto::v1::publish_outcome::Outcome;
+use unibus_proto::v1::{ContentDigest, ContentMatch, MessageId, RoomRole, RosterOp};
 
-use crate::common::{Log, Person, producer_id, publish, room_id, short};
+use crate::common::{Log, PLAIN, Person, producer_id, publish, room_id, short};
 
 const ROOM: &str = "shop.orders";
 const DAY_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
@@ -90,28 +95,74 @@ fn an_id_is_remembered_for_a_day() {
 }
 
 #[test]
-fn a_full_room_takes_no_ids_until_its_oldest_have_had_their_time() {
+fn a_full_room_refuses_only_new_ids_and_names_a_window_that_frees_space() {
     let alice = Person::new("alice");
     let mut log = shard(&alice);
-    let room = room_id(ROOM);
-    log.at_ms = DAY_MS;
-    let mut next = 1;
-    while log.machine.takes_ids(room) {
-        let ids: Vec<_> = (next..next + 250).map(|number| number.to_string()).collect();
-        let messages: Vec<_> = ids.iter().map(|id| (id.as_str(), "")).collect();
-        log.apply_unchecked(publish(vec![group(&log, &alice, ("p", next), &messages)]));
-        next += 250;
-    }
-    assert_eq!(next - 1, ROOM_IDS_MAX + 10_000);
+    let mut limits = Limits::default();
+    limits.room_ids = 2;
+    log.machine = log.machine.with_limits(limits);
+    send(&mut log, &alice, "p", &[("a", "1"), ("b", "2")]);
+    log.pass(DAY_MS / 2);
 
-    let least_ms = MESSAGE_ID_LIFETIME_MIN.as_millis() as u64;
-    assert_eq!(log.machine.next_deadline(), Some(DAY_MS + least_ms));
-    log.pass(least_ms);
-    assert!(log.machine.takes_ids(room));
-    assert_eq!(log.machine.ids_reach_ms(room, log.at_ms), least_ms);
-    let again = group(&log, &alice, ("q", 1), &[("10001", ""), ("1", "")]);
-    let answers = crate::common::outcomes(log.apply_unchecked(publish(vec![again])));
-    assert_eq!(short(&answers[0]), ["1 duplicate of 10001", "1 stored at 260001"]);
+    let mut mixed = group(&log, &alice, ("q", 1), &[("c", "3"), ("a", "1"), ("", "4")]);
+    mixed.messages[2].id = None;
+    for (window, last) in [("360m", "1 stored at 3"), ("2m", "1 duplicate of 3")] {
+        let outcomes = log.publish(mixed.clone());
+        assert_eq!(short(&outcomes), ["1 QUOTA_EXCEEDED", "1 duplicate of 1", last]);
+        let Some(Outcome::Reject(reject)) = &outcomes[0].outcome else { panic!("{outcomes:?}") };
+        assert_eq!(reject.reason(), Some(Reason::TooManyIds));
+        assert!(reject.message.contains(&format!("room update {ROOM} --id-window {window}`")), "{reject:?}");
+    }
+
+    log.roster(&alice, ROOM, |event| {
+        event.set_op(RosterOp::Policy);
+        event.policy = Some(PLAIN);
+        event.id_window_ms = Some(DAY_MS / 4);
+    });
+    log.pass(0);
+    assert_eq!(send(&mut log, &alice, "r", &[("c", "3")]), ["1 stored at 5"]);
+}
+
+/// Returns a shard at the feature `level` whose room has got 260,000 ids two minutes ago.
+fn busy_shard(level: u32) -> Log {
+    let alice = Person::new("alice");
+    let mut log = Log::shard_at(level);
+    log.apply(alice.create(ROOM));
+    for first in (1..=260_000).step_by(250) {
+        let ids: Vec<_> = (first..first + 250).map(|number: u64| number.to_string()).collect();
+        let messages: Vec<_> = ids.iter().map(|id| (id.as_str(), "")).collect();
+        log.apply_unchecked(publish(vec![group(&log, &alice, ("p", first), &messages)]));
+    }
+    log.pass(120_000);
+    log
+}
+
+#[test]
+fn only_old_logs_forget_the_ids_of_a_busy_room_early() {
+    for (level, oldest) in [(ID_LOG_LEVEL - 1, "1 stored at 260001"), (ID_LOG_LEVEL, "1 duplicate of 1")] {
+        let mut log = busy_shard(level);
+        let again = group(&log, &Person::new("alice"), ("q", 1), &[("10001", ""), ("1", "")]);
+        let answers = crate::common::outcomes(log.apply_unchecked(publish(vec![again])));
+        assert_eq!(short(&answers[0]), ["1 duplicate of 10001", oldest]);
+    }
+}
+
+#[test]
+fn ids_and_batches_from_before_the_upgrade_last_for_the_rest_of_their_day() {
+    let alice = Person::new("alice");
+    let mut log = Log::shard_at(ID_LOG_LEVEL - 1);
+    log.apply(alice.create(ROOM));
+    send(&mut log, &alice, "p", &[("a", "1")]);
+    send_batch(&mut log, ("b", 1), &batch_id(2, 7), 0..1);
+    log.apply(Command::FeatureLevel(FeatureLevel { level: ID_LOG_LEVEL }));
+
+    log.pass(DAY_MS - 1);
+    let later = [("a", "1"), ("a", "other"), ("new", "2")];
+    assert_eq!(send(&mut log, &alice, "q", &later), ["1 duplicate of 1", "1 ID_REUSED", "1 stored at 3"]);
+    assert_eq!(send_batch(&mut log, ("c", 1), &batch_id(2, 7), 0..2), ["1 duplicate of 2", "1 stored at 4"]);
+    assert_eq!(send_batch(&mut log, ("d", 1), &batch_id(2, 7), 0..2), ["1 duplicate of 2", "1 duplicate of 4"]);
+    log.pass(1);
+    assert_eq!(send(&mut log, &alice, "r", &[("a", "1"), ("new", "2")]), ["1 stored at 5", "1 duplicate of 3"]);
 }
 
 fn batch_id(batch_size: u32, value: u64) -> MessageId {

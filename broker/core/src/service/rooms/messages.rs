@@ -1,7 +1,6 @@
 //! Publishes messages, and reads ranges of a timeline.
 
 use std::future::Future;
-use std::time::Duration;
 
 use futures::{FutureExt, TryFutureExt};
 use tracing::field::Empty;
@@ -9,10 +8,7 @@ use unibus_machine::StoredDelivery;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{deleted, expired, expires_ms};
 use unibus_proto::id::{GroupId, Handle, ProducerId, RoomId};
-use unibus_proto::limits::{
-    BATCH_MESSAGES_MAX, MESSAGE_ID_LIFETIME_MIN, PAGE_BYTES_MAX, PRODUCER_QUESTION, PRODUCERS_PER_USER_MAX,
-    ROOM_IDS_MAX,
-};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, PAGE_BYTES_MAX, PRODUCER_QUESTION, PRODUCERS_PER_USER_MAX};
 use unibus_proto::log::{PublishGroup, UploadChange, proposal::Command};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::RoomRow;
@@ -29,10 +25,6 @@ use super::stream_rights::StreamRights;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 use crate::spans::{Spans, TARGET};
-
-/// Retry delay suggested when a room's table of message ids, which detects duplicates, is full. Expired ids are removed
-/// at this interval.
-const IDS_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl<E: Env> Service<E> {
     /// Stores messages; returns when they are fsynced on a majority. Messages of an ephemeral room are sent instead.
@@ -112,7 +104,7 @@ impl<E: Env> Service<E> {
         };
         self.check_signatures(caller, &permit, &request)?;
         if request.messages.iter().any(|message| message.id.is_some()) {
-            self.check_message_ids_allowed(&permit)?;
+            Self::check_message_ids_allowed(&permit)?;
         }
         if Self::is_ephemeral(&permit) {
             if request.ttl_ms > 0 {
@@ -180,22 +172,14 @@ impl<E: Env> Service<E> {
         Ok(stored.right_future())
     }
 
-    /// Checks that a room can remember more message ids.
-    pub(super) fn check_message_ids_allowed(&self, permit: &Permit) -> Outcome<()> {
-        let subject = &permit.row.subject;
+    /// Checks that a room remembers message ids. The state machine decides whether it has space for more.
+    pub(super) fn check_message_ids_allowed(permit: &Permit) -> Outcome<()> {
         if Self::is_ephemeral(permit) {
+            let subject = &permit.row.subject;
             let message = format!("publish: {subject} is ephemeral and remembers no ids; publish without an id");
             return Err(Failure::invalid(message));
         }
-        if self.shards().group(permit.shard)?.view(|machine| machine.takes_ids(permit.room)) {
-            return Ok(());
-        }
-        let message = format!(
-            "publish: {subject} has got {ROOM_IDS_MAX} message ids within {} s, the most that it can remember; lower \
-             the rate, or publish without ids",
-            MESSAGE_ID_LIFETIME_MIN.as_secs()
-        );
-        Err(Failure::new(ErrorCode::RateLimited, message).after(IDS_FULL_RETRY_DELAY))
+        Ok(())
     }
 
     fn count_outcomes(&self, outcomes: &[PublishOutcome]) {

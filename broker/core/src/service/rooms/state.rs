@@ -49,7 +49,7 @@ impl<E: Env> Service<E> {
         if request.id.is_some() {
             let permit =
                 self.permit(caller, &RoomLookup::Id(RoomId::from_bytes(&request.room_id)?), Action::Publish).await?;
-            self.check_message_ids_allowed(&permit)?;
+            Self::check_message_ids_allowed(&permit)?;
         }
 
         let room = RoomId::from_bytes(&request.room_id)?;

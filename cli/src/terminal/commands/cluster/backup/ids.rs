@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message as _;
 use unibus_client::Client;
+use unibus_machine::{Machine, RememberedId};
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::row::MessageIdRow;
 use unibus_proto::v1::{PartRun, SavedId};
 
@@ -13,12 +15,13 @@ use super::copier::Places;
 use crate::base::exit::Result;
 use crate::session::During;
 
-/// A message id of a saved room.
-pub struct RememberedId {
-    pub hash: [u8; 16],
-    pub row: MessageIdRow,
-    /// The time from which its lifetime counts, in milliseconds since the Unix epoch.
-    pub stored_ms: u64,
+/// The message ids of a saved room. They stay packed until they are sent, since there may be millions.
+pub struct SavedIds {
+    /// A machine with the room's rows of ids.
+    pub machine: Machine,
+    pub room: RoomId,
+    /// The time up to which stored ids have left the room's id window, in milliseconds since the Unix epoch.
+    pub expired_ms: u64,
 }
 
 /// Restores `ids` in the room `copy`, and returns their number. The id of an `unreadable` message is left out, so that
@@ -26,18 +29,26 @@ pub struct RememberedId {
 pub async fn restore(
     client: &Client,
     copy: RoomId,
-    ids: &[RememberedId],
+    ids: &SavedIds,
     places: &Places,
     unreadable: &BTreeSet<u64>,
 ) -> Result<u64> {
-    let translate = |id: &RememberedId| SavedId {
-        hash: Bytes::copy_from_slice(&id.hash),
-        record: translate_row(id.row.clone(), places).encode_to_vec().into(),
-        stored_ms: id.stored_ms,
-    };
-    let ids: Vec<_> = ids.iter().filter(|id| !unreadable.contains(&id.row.sequence)).map(translate).collect();
-    client.restore_ids(copy, &ids).await.during("restore the message ids")?;
-    Ok(ids.len() as u64)
+    let mut remembered = ids.machine.remembered_ids(ids.room);
+    let mut count = 0;
+    loop {
+        let is_wanted = |id: &RememberedId| id.stored_ms > ids.expired_ms && !unreadable.contains(&id.row.sequence);
+        let translate = |id: RememberedId| SavedId {
+            hash: Bytes::copy_from_slice(&id.hash),
+            record: translate_row(id.row, places).encode_to_vec().into(),
+            stored_ms: id.stored_ms,
+        };
+        let page: Vec<_> = remembered.by_ref().filter(is_wanted).take(BATCH_MESSAGES_MAX).map(translate).collect();
+        if page.is_empty() {
+            return Ok(count);
+        }
+        client.restore_ids(copy, &page).await.during("restore the message ids")?;
+        count += page.len() as u64;
+    }
 }
 
 /// Returns the record of an id with the sequences of the copy. A message that is gone, such as a finished job, gets 0.

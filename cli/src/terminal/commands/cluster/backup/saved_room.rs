@@ -13,17 +13,15 @@ use unibus_client::Received;
 use unibus_host::backup::{BackupDir, BackupError, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::{Key, ordinal, range_of_room};
-use unibus_machine::{Machine, MemoryRows};
+use unibus_machine::{Machine, MemoryRows, RememberedId, id_window_ms};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
 use unibus_proto::id::{DeviceId, GroupId, InvalidId, ProducerId, RoomId};
-use unibus_proto::limits::{MESSAGE_ID_LIFETIME, PRODUCER_LIFETIME};
+use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
 use unibus_proto::position::Sequence;
-use unibus_proto::row::{
-    DirectoryRow, IdPageRow, KeyringRow, MemberRow, MessageIdRow, ProducerRow, RoomRow, RosterRow, SpanRow, SubjectRow,
-};
+use unibus_proto::row::{DirectoryRow, KeyringRow, MemberRow, ProducerRow, RoomRow, RosterRow, SpanRow, SubjectRow};
 use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
@@ -32,7 +30,7 @@ use unibus_proto::v1::{
 };
 
 use super::PROGRESS_INTERVAL;
-use super::ids::RememberedId;
+use super::ids::SavedIds;
 use super::offline::BackupContents;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, bytes};
@@ -56,8 +54,8 @@ pub struct SavedRoom {
     pub consumers: Vec<SavedConsumer>,
     /// The events of the room's roster with their sequences, oldest first. They are not verified.
     pub roster: Vec<(u64, RosterEvent)>,
-    /// The message ids that the room would still remember, oldest first.
-    pub ids: Vec<RememberedId>,
+    /// The message ids that the room remembered.
+    pub ids: SavedIds,
     /// Number of the producers with a chosen name that the room would still remember.
     pub named_producers: u64,
     /// The keyrings of the room's retained messages.
@@ -150,7 +148,7 @@ impl SavedRoom {
             members: shard.read_members(id)?,
             state: shard.read_state_entries(id)?,
             consumers: shard.read_consumers(id)?,
-            ids: shard.read_ids(id, now_ms)?,
+            ids: shard.read_ids(id, &row, now_ms)?,
             named_producers: shard.count_named_producers(id, now_ms)?,
             keyrings: shard.read_keyrings(id, row.floor)?,
             was_ever_queue: roster.iter().any(|(_, event)| event.until_acked == Some(true)),
@@ -346,21 +344,21 @@ impl<'a> Snapshot<'a> {
         self.decode_room_rows(ordinal::ROSTER, room)?.into_iter().map(decode).collect()
     }
 
-    /// Reads the message ids of `room` whose lifetime is not over at `now_ms`, oldest first.
-    fn read_ids(&self, room: RoomId, now_ms: u64) -> Result<Vec<RememberedId>> {
-        let mut rows: BTreeMap<Bytes, MessageIdRow> =
-            self.decode_room_rows(ordinal::MESSAGE_ID, room)?.into_iter().collect();
-        let mut ids = Vec::new();
-        for (_, page) in self.decode_room_rows::<IdPageRow>(ordinal::ID_PAGE, room)? {
-            if now_ms.saturating_sub(page.last_ms) >= MESSAGE_ID_LIFETIME.as_millis() as u64 {
-                continue;
-            }
-            for hash in page.hashes.as_chunks().0 {
-                let row = rows.remove(&Key::MessageId(room, *hash).encode()[..]);
-                ids.extend(row.map(|row| RememberedId { hash: *hash, row, stored_ms: page.last_ms }));
+    /// Reads the message ids of the room `id`, whose id window decides which of them count at `now_ms`.
+    fn read_ids(&self, id: RoomId, room: &RoomRow, now_ms: u64) -> Result<SavedIds> {
+        let machine = self.load_room_rows(&RememberedId::ROW_KINDS, id)?;
+        Ok(SavedIds { machine, room: id, expired_ms: now_ms.saturating_sub(id_window_ms(room)) })
+    }
+
+    /// Returns a machine that has the rows of `room` that are of these `kinds`.
+    fn load_room_rows(&self, kinds: &[u8], room: RoomId) -> Result<Machine> {
+        let mut machine = Machine::new(self.owner.group, self.owner.cluster, MemoryRows::default());
+        for kind in kinds {
+            for (key, value) in self.read_room_rows(*kind, room)? {
+                machine.rows_mut().put(key.to_vec(), value);
             }
         }
-        Ok(ids)
+        Ok(machine)
     }
 
     /// Counts the producers that are remembered for the default time, which clients leave to those with a chosen name.
@@ -399,12 +397,7 @@ impl<'a> Snapshot<'a> {
 
     /// Reads the consumers of `room` from the snapshot, with their positions and unfinished jobs.
     fn read_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>> {
-        let mut machine = Machine::new(self.owner.group, self.owner.cluster, MemoryRows::default());
-        for kind in [ordinal::CONSUMER, ordinal::SET_ASIDE, ordinal::OVERFLOW] {
-            self.read_room_rows(kind, room)?
-                .into_iter()
-                .for_each(|(key, value)| machine.rows_mut().put(key.to_vec(), value));
-        }
+        let machine = self.load_room_rows(&[ordinal::CONSUMER, ordinal::SET_ASIDE, ordinal::OVERFLOW], room)?;
         machine.saved_consumers(room).map_err(|why| Failure::local(why).remedy("use another backup"))
     }
 
