@@ -15,9 +15,11 @@ use bytes::Bytes;
 mod hang;
 mod log_trees;
 mod sled_trees;
+mod value_file;
 
 pub use log_trees::{LogTree, LogTrees};
 pub use sled_trees::{SledTree, SledTrees};
+pub(crate) use value_file::has_stub;
 
 /// Name of the flag file, next to a tree's directory, which records that the tree returned wrong data or hung.
 pub const DAMAGED: &str = "tree-damaged";

@@ -14,7 +14,7 @@ use super::{Checkpoints, Current, DISK_BYTES_PER_ROW_BYTE, PAGE_ROWS, TreeDirect
 use crate::env::{Disk, Env};
 use crate::error::{StoreError, io_at};
 use crate::tables::{Overlay, RowSum};
-use crate::tree::{Tree, TreeWrite, Trees};
+use crate::tree::{Tree, TreeWrite, Trees, has_stub};
 
 /// Number of rows per read while an on-disk key-value map is copied. It is small because this many rows of the maximum
 /// size already fill one write batch.
@@ -57,7 +57,7 @@ impl WriteStats {
         let bytes = row_bytes(key, value);
         self.has_old_values |= matches!(key.first(), Some(&(ordinal::ENTRY | ordinal::CHANGE)));
         self.bytes_since_size_check = self.bytes_since_size_check.saturating_add(bytes);
-        if bytes >= LARGE_ROW_BYTES {
+        if bytes >= LARGE_ROW_BYTES && !has_stub(key) {
             self.large_row_bytes += bytes;
         }
     }

@@ -23,6 +23,7 @@ use sled::{Config, Db};
 use tokio::sync::oneshot;
 
 use super::hang::{self, ReadCounters};
+use super::value_file::{self, ValueFile, has_stub};
 use super::{DAMAGED, Tree, TreeRead, TreeRow, TreeWrite, Trees};
 
 /// Interval between attempts to lock a tree that may still be closing in this process.
@@ -49,6 +50,7 @@ pub struct SledTree(Arc<Shared>);
 struct Shared {
     /// The open sled database. It is `None` only during `drop`.
     db: Option<Db>,
+    values: ValueFile,
     dir: PathBuf,
     reads: Arc<ReadCounters>,
     /// Open descriptors of the tree's files and directories, by path, for syncing them. Blob files are excluded.
@@ -67,10 +69,12 @@ impl Trees for SledTrees {
             DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
             sync_parent_dir(&dir)?;
             let db = open_db(&dir, cache_bytes)?;
+            let stubs = db.range([*value_file::KINDS.start()]..[*value_file::KINDS.end() + 1]).values();
+            let values = ValueFile::open(&dir, stubs.map(|stub| stub.map_err(to_io_error)))?;
             let open = Mutex::new(open_descriptors(&dir, BTreeMap::new())?);
             let reads = Arc::<ReadCounters>::default();
             hang::watch(&reads, &dir.with_file_name(DAMAGED));
-            Ok(SledTree(Arc::new(Shared { db: Some(db), dir, reads, open, synced_blobs: Mutex::default() })))
+            Ok(SledTree(Arc::new(Shared { db: Some(db), values, dir, reads, open, synced_blobs: Mutex::default() })))
         })
         .await
     }
@@ -102,6 +106,21 @@ impl SledTree {
         self.0.db.as_ref().expect("taken by drop only")
     }
 
+    /// Returns the value of a row, given what sled holds for it.
+    fn value_of(&self, key: &[u8], stored: &[u8]) -> io::Result<Bytes> {
+        if has_stub(key) { self.0.values.read(stored) } else { Ok(Bytes::copy_from_slice(stored)) }
+    }
+
+    fn write_row(&self, (key, value): TreeWrite) -> io::Result<()> {
+        let replaced = match value {
+            Some(value) if has_stub(&key) => self.db().insert(&key, self.0.values.write(&value)?),
+            Some(value) => self.db().insert(&key, &value[..]),
+            None => self.db().remove(&key),
+        };
+        let replaced_stub = replaced.map_err(to_io_error)?.filter(|_| has_stub(&key));
+        replaced_stub.map_or(Ok(()), |stub| self.0.values.retire(&stub))
+    }
+
     /// Paths of all files and directories that are kept open for the next sync.
     #[cfg(test)]
     fn descriptors(&self) -> Vec<PathBuf> {
@@ -120,20 +139,22 @@ impl Drop for Shared {
 impl TreeRead for SledTree {
     fn get(&self, key: &[u8]) -> io::Result<Option<Bytes>> {
         let _reading = self.0.reads.begin();
-        let value = self.db().get(key).map_err(to_io_error)?;
-        Ok(value.map(|value| Bytes::copy_from_slice(&value)))
+        let _pinned = self.0.values.pin();
+        let stored = self.db().get(key).map_err(to_io_error)?;
+        stored.map(|stored| self.value_of(key, &stored)).transpose()
     }
 
     fn scan(&self, from: &[u8], to: Option<&[u8]>, limit: usize) -> io::Result<Vec<TreeRow>> {
         let _reading = self.0.reads.begin();
+        let _pinned = self.0.values.pin();
         let rows = match to {
             Some(to) if from >= to => return Ok(vec![]),
             Some(to) => self.db().range(from..to),
             None => self.db().range(from..),
         };
         let copied = rows.take(limit).map(|row| {
-            let (key, value) = row.map_err(to_io_error)?;
-            Ok((Bytes::copy_from_slice(&key), Bytes::copy_from_slice(&value)))
+            let (key, stored) = row.map_err(to_io_error)?;
+            Ok((Bytes::copy_from_slice(&key), self.value_of(&key, &stored)?))
         });
         copied.collect()
     }
@@ -141,9 +162,10 @@ impl TreeRead for SledTree {
 
 impl Tree for SledTree {
     async fn reserve(&self, bytes: u64) -> io::Result<()> {
-        let file = self.0.dir.join(DB_FILE);
+        let tree = self.clone();
         run_on_new_thread("unibus-tree-reserve", move || {
-            let file = OpenOptions::new().write(true).open(file)?;
+            tree.0.values.reserve(bytes)?;
+            let file = OpenOptions::new().write(true).open(tree.0.dir.join(DB_FILE))?;
             let (end, bytes) = (file.metadata()?.len(), RESERVED_BYTES_PER_ROW_BYTE * bytes + RESERVED_BYTES_MIN);
             // Allocates beyond the end, where sled writes next. The file keeps its length, since sled reads
             // that back.
@@ -154,29 +176,21 @@ impl Tree for SledTree {
 
     async fn write(&self, rows: Vec<TreeWrite>) -> io::Result<()> {
         let tree = self.clone();
-        run_on_new_thread("unibus-tree-write", move || {
-            for (key, value) in rows {
-                match value {
-                    Some(value) => tree.db().insert(&key, &value[..]).map(drop),
-                    None => tree.db().remove(&key).map(drop),
-                }
-                .map_err(to_io_error)?;
-            }
-            Ok(())
-        })
-        .await
+        run_on_new_thread("unibus-tree-write", move || rows.into_iter().try_for_each(|row| tree.write_row(row))).await
     }
 
     async fn sync(&self) -> io::Result<()> {
         let tree = self.clone();
         run_on_new_thread("unibus-tree-sync", move || {
+            tree.0.values.sync()?;
             tree.db().flush().map_err(to_io_error)?;
             let mut open = tree.0.open.lock();
             *open = open_descriptors(&tree.0.dir, std::mem::take(&mut *open))?;
             // Files are synced before the directories that name them.
             sync_blobs(&tree.0.dir.join(BLOBS_DIR), &mut tree.0.synced_blobs.lock())?;
             let (dirs, files): (Vec<_>, Vec<_>) = open.values().partition(|file| is_dir(file));
-            files.into_iter().chain(dirs).try_for_each(File::sync_all)
+            files.into_iter().chain(dirs).try_for_each(File::sync_all)?;
+            tree.0.values.free_retired()
         })
         .await
     }
@@ -276,6 +290,31 @@ mod tests {
         assert_eq!(tree.get(&7u32.to_be_bytes()).expect("read"), None);
         let some = tree.scan(&6u32.to_be_bytes(), Some(&9u32.to_be_bytes()), 2).expect("scanned");
         assert_eq!(some.iter().map(|(key, _)| key[3]).collect::<Vec<_>>(), [6, 8]);
+    }
+
+    #[tokio::test]
+    async fn rewritten_rows_of_ids_keep_their_values_and_reuse_their_space() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("tree-1");
+        let file_bytes = || fs::metadata(path.join("values")).expect("the file of values").len();
+        let key = |n: u8| Bytes::from(vec![*value_file::KINDS.start(), n]);
+        let rows = |round: u8| (0..100).map(move |n| (key(n), Bytes::from(vec![n ^ round; 20 * usize::from(n)])));
+        let row_bytes: u64 = rows(0).map(|(_, value)| value.len() as u64).sum();
+
+        for round in 0..6 {
+            let tree = SledTrees.open(&path, 1 << 20).await.expect("opened");
+            tree.write(rows(round).map(|(key, value)| (key, Some(value))).collect()).await.expect("written");
+            tree.sync().await.expect("synced");
+            assert_eq!(tree.scan(&[], None, usize::MAX).expect("scanned"), Vec::from_iter(rows(round)));
+            assert!(file_bytes() <= 2 * row_bytes, "round {round}: {} bytes", file_bytes());
+        }
+
+        let tree = SledTrees.open(&path, 1 << 20).await.expect("opened");
+        assert!(rows(5).all(|(key, value)| tree.get(&key).expect("read") == Some(value)));
+        tree.write((0..100).map(|n| (key(n), None)).collect()).await.expect("deleted");
+        assert!(file_bytes() > 0, "a crash before the sync may bring the rows back");
+        tree.sync().await.expect("synced");
+        assert_eq!(file_bytes(), 0);
     }
 
     #[tokio::test]
