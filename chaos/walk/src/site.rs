@@ -77,6 +77,8 @@ impl Site {
         if setting.small_limits {
             limits.waiting = 5;
             limits.tick_rows = 4;
+            limits.id_chunk = 1;
+            limits.id_index_page = 1;
         }
         let cluster = Cluster::with_limits(&plan, limits);
         let mut witness = Witness::default();

@@ -129,7 +129,11 @@ struct Inner {
 impl Cluster {
     /// Makes the cluster of a plan. No node runs yet.
     pub fn new(plan: &Plan) -> Self {
-        Self::with_limits(plan, Limits::default())
+        // A few dozen message ids then fill several chunks, and several levels of their index.
+        let mut limits = Limits::default();
+        limits.id_chunk = 3;
+        limits.id_index_page = 2;
+        Self::with_limits(plan, limits)
     }
 
     /// Like [`new`](Self::new), with other internal limits.

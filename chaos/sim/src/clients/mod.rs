@@ -5,6 +5,7 @@ pub(crate) mod consumers;
 pub(crate) mod ephemeral;
 pub(crate) mod erasures;
 pub mod fence;
+pub(crate) mod ids;
 pub(crate) mod in_order;
 pub(crate) mod keyrings;
 pub mod keys;

@@ -269,6 +269,7 @@ impl Run {
         let mut state = if plan.state { Some(Box::pin(self.start_state(plan.seed)).await?) } else { None };
         let readers = self.start_readers(plan);
         let producers = self.start_producers(plan, rooms).await;
+        self.start_ids(plan).await;
         let sampler = self.handle.spawn_in(Domain::HARNESS, self.clone().sample());
         let losses = self.start_losses(plan).await;
         for timed in plan.faults.iter().filter(|timed| !healing::is_loss(timed)).cloned() {
