@@ -30,8 +30,8 @@ use crate::transport::{retries, trace};
 pub use crate::work::queue::{HostEvent, HostedJobs};
 pub use crate::work::run::run_in_host;
 use crate::{
-    Client, Error, ErrorCode, Job, JobError, Message, MessageId, Outbox, Publication, PublisherBuilder, PurgeBefore,
-    Reply, RoomPublisher, Unibus, Worker, WorkerEnd,
+    Client, Error, ErrorCode, Message, MessageId, Outbox, Publication, PublisherBuilder, PurgeBefore, Reply,
+    RoomPublisher, Unibus, Worker,
 };
 
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
@@ -127,20 +127,6 @@ pub fn request_if<'a>(
 /// lock request gets when it may block for `wait`.
 pub fn within_wait<F: Future>(client: &Client, wait: Duration, calls: F) -> impl Future<Output = F::Output> {
     retries::with_deadline(retries::deadline_for_wait(&client.core.platform, wait), calls)
-}
-
-/// Stands for a running handler.
-pub struct Claim;
-
-/// Like [`Worker::run`], for handlers that go on after their future is dropped. They keep their claim until they end.
-pub async fn run_with_claims<F>(
-    worker: Worker,
-    mut handler: impl FnMut(Job, &Arc<Claim>) -> F,
-) -> Result<WorkerEnd, Error>
-where
-    F: Future<Output = Result<(), JobError>> + Send + 'static,
-{
-    worker.run(move |job| handler(job, &Arc::new(Claim))).await
 }
 
 /// Like [`Worker::until_empty`], but also ends if a pause or other workers hold jobs back. The caller reports those.

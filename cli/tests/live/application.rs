@@ -245,26 +245,33 @@ async fn no_job_runs_beside_an_abandoned_handler_of_its_key() {
     }
 
     // The first handler "ends" only when the worker has reported that it holds up a job.
-    let (claims, abandoned) = mpsc::channel();
-    let (events, seen) = mpsc::channel();
-    let blocked = events.clone();
+    let (wake, mut woken) = tokio::sync::mpsc::unbounded_channel();
+    let blocked = wake.clone();
     let worker = bus.worker(&room, "w").job_timeout(Duration::from_millis(100)).until_done().on_event(move |event| {
         if let WorkerEvent::Notice(Notice::Blocked { .. }) = event {
-            blocked.send("blocked".into()).unwrap();
-            drop(abandoned.try_recv());
+            blocked.send(None).unwrap();
         }
     });
-    let run = internal::run_with_claims(worker, |job, claim| {
-        events.send(job.message.body.clone()).unwrap();
-        let hangs = job.message.body == "hangs";
-        if hangs {
-            claims.send(claim.clone()).unwrap();
+    let (jobs, run) = internal::run_in_host(worker, move |event| wake.send(Some(event)).unwrap()).unwrap();
+    let run = tokio::spawn(run);
+    let mut seen = Vec::new();
+    let mut hanging = None;
+    while seen.len() < 3 {
+        if tokio::time::timeout(TIMEOUT, woken.recv()).await.unwrap().unwrap().is_none() {
+            seen.push("blocked".into());
+            jobs.finish(hanging.take().unwrap(), Ok(()));
         }
-        async move { if hangs { pending().await } else { Ok(()) } }
-    });
-    tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap();
+        while let Some((ticket, job)) = jobs.begin() {
+            match job.message.body == "hangs" {
+                true => hanging = Some(ticket),
+                false => jobs.finish(ticket, Ok(())),
+            }
+            seen.push(job.message.body);
+        }
+    }
+    tokio::time::timeout(TIMEOUT, run).await.unwrap().unwrap().unwrap();
 
-    assert_eq!(seen.try_iter().collect::<Vec<_>>(), ["hangs", "blocked", "next"]);
+    assert_eq!(seen, ["hangs", "blocked", "next"]);
 }
 
 #[tokio::test]
