@@ -86,7 +86,12 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 		if len(b.Jobs) > 0 {
 			return 0, nil
 		}
-		return w.fetch(ctx, room, count, waitMs, func(held lease, m *Message, job *v1.Delivery) {
+		request := w.newFetch(room, count, waitMs)
+		answer, err := w.send(ctx, request)
+		if err != nil {
+			return 0, err
+		}
+		return w.open(ctx, room, request, answer, func(held lease, m *Message, job *v1.Delivery) {
 			b.lease = held
 			b.Jobs = append(b.Jobs, m)
 			b.open[m] = job
@@ -100,7 +105,7 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 		waitEnd = slices.MinFunc([]time.Time{deadline, end}, time.Time.Compare)
 	}
 	for ctx.Err() == nil {
-		_, err := w.round(ctx, min(millis(time.Until(waitEnd)), fetchWaitMs), fetch)
+		_, err := w.round(ctx, min(millis(time.Until(waitEnd)), fetchWaitMs), "", fetch)
 		if len(b.Jobs) > 0 || ctx.Err() == nil && (err != nil || !time.Now().Before(deadline)) {
 			return err
 		}
@@ -115,7 +120,10 @@ func (b *Batch) hold(timeout time.Duration) {
 	b.end = end
 	bus.batches.Store(b, nil)
 	go func() {
-		b.lease.extend(life, func() { b.renew(life) })
+		interval := b.lease.renewalInterval()
+		for sleep(life, interval); life.Err() == nil; sleep(life, interval) {
+			b.renew(life)
+		}
 		bus.batches.Delete(b)
 		b.mu.Lock()
 		defer b.mu.Unlock()

@@ -3,7 +3,6 @@ package unibus
 import (
 	"slices"
 	"strings"
-	"sync"
 
 	"unibus/internal/fault"
 )
@@ -13,11 +12,9 @@ const blockedDelayMs = 1000
 
 // claims keeps a worker from running a job beside its own earlier run of that job, or of another one with the same key.
 // The consumer delivers such a job only after the earlier delivery is over, but a handler may outlive its delivery.
-type claims struct {
-	mu sync.Mutex
-	// running has the scopes of the running handlers. The value is true once a handler has held up another job.
-	running map[scope]bool
-}
+//
+// The keys are the scopes of the running handlers. A value is true once its handler has held up another job.
+type claims map[scope]bool
 
 // scope is the part of a room's jobs of which a worker runs one at a time: all with [InOrder], those with a key, or
 // else a single job.
@@ -39,24 +36,17 @@ func scopeOf(m *Message, keyHeader string) scope {
 	return scope{room: m.room, key: m.Headers[at].Value}
 }
 
-// claim reserves the scope of a job until release is called. If another handler has it, the result is nil.
-func (c *claims) claim(m *Message, wanted scope) (release func()) {
-	c.mu.Lock()
-	hasWarned, isTaken := c.running[wanted]
-	c.running[wanted] = isTaken
-	c.mu.Unlock()
+// claim reserves a scope, unless another handler has it. isFirst is true if that handler has held up no job before.
+func (c claims) claim(wanted scope) (isClaimed, isFirst bool) {
+	hasHeldUp, isTaken := c[wanted]
+	c[wanted] = isTaken
+	return !isTaken, !hasHeldUp
+}
 
-	if !isTaken {
-		return func() {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			delete(c.running, wanted)
-		}
-	}
-	if !hasWarned {
-		fault.Warn("JOB_BLOCKED",
-			"a job waits, because an earlier handler of the same job or key still runs in this worker",
-			"message", m.String(), "remedy", "make the handler return when its context ends")
-	}
-	return nil
+func (c claims) release(claimed scope) { delete(c, claimed) }
+
+func warnBlocked(m *Message) {
+	fault.Warn("JOB_BLOCKED",
+		"a job waits, because an earlier handler of the same job or key still runs in this worker",
+		"message", m.String(), "remedy", "make the handler return when its context ends")
 }

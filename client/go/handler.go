@@ -114,30 +114,9 @@ func (b *Bus) handle(
 
 	done := make(chan outcome, 1)
 	go func() {
-		result := outcome{reason: panicked{}.Error(), err: panicked{}}
-		defer func() {
-			if value := recover(); value != nil {
-				stack := string(debug.Stack())
-				slog.Error("unibus: a handler panicked", "message", m.String(), "panic", value, "stack", stack)
-			}
-			done <- result
-		}()
-
-		answer, err := handler(ctx, m)
-		if dead, ok := errors.AsType[deadLetter](err); ok {
-			result = outcome{reason: cmp.Or(string(dead), "the handler gave up"), isDead: true}
-		} else if retry, ok := errors.AsType[retryIn](err); ok {
-			fault.Warn("HANDLER_FAILED", "a handler asks for a retry", "message", m.String(), "error", err)
-			result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
-			result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
-		} else if err != nil {
-			// The text of the error may quote the message, so only its type leaves this machine.
-			fault.Warn("HANDLER_FAILED", "a handler failed", "message", m.String(), "error", err)
-			result = outcome{reason: typeOf(err)}
-		} else {
-			result = outcome{answer: answer, headers: dropProtocolHeaders(m.replyHeaders)}
-		}
-		result.err = err
+		var result outcome
+		defer func() { done <- result }()
+		callHandler(ctx, m, handler, &result)
 	}()
 
 	select {
@@ -146,10 +125,38 @@ func (b *Bus) handle(
 		return result
 	case <-ctx.Done():
 		end(sequence, context.Cause(ctx))
-		// The loss of a job has a warning of its own.
-		if cause := context.Cause(ctx); !errors.Is(cause, fault.OutOfOrder) {
-			fault.Warn("HANDLER_FAILED", "a handler was abandoned", "message", m.String(), "cause", cause)
-		}
-		return outcome{reason: fmt.Sprintf("the handler did not finish within %v", timeout)}
+		return abandoned(m, context.Cause(ctx), timeout)
 	}
+}
+
+// abandoned warns of a handler that is no longer awaited, and returns its outcome.
+func abandoned(m *Message, cause error, timeout time.Duration) outcome {
+	fault.Warn("HANDLER_FAILED", "a handler was abandoned", "message", m.String(), "cause", cause)
+	return outcome{reason: fmt.Sprintf("the handler did not finish within %v", timeout)}
+}
+
+// callHandler runs a handler on this goroutine. It sets result even if the handler panics or ends the goroutine.
+func callHandler(ctx context.Context, m *Message, handler func(context.Context, *Message) ([]byte, error), result *outcome) {
+	*result = outcome{reason: panicked{}.Error(), err: panicked{}}
+	defer func() {
+		if value := recover(); value != nil {
+			slog.Error("unibus: a handler panicked", "message", m.String(), "panic", value, "stack", string(debug.Stack()))
+		}
+	}()
+
+	answer, err := handler(ctx, m)
+	if err == nil {
+		*result = outcome{answer: answer, headers: dropProtocolHeaders(m.replyHeaders)}
+	} else if dead, ok := errors.AsType[deadLetter](err); ok {
+		*result = outcome{reason: cmp.Or(string(dead), "the handler gave up"), isDead: true}
+	} else if retry, ok := errors.AsType[retryIn](err); ok {
+		fault.Warn("HANDLER_FAILED", "a handler asks for a retry", "message", m.String(), "error", err)
+		*result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
+		result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
+	} else {
+		// The text of the error may quote the message, so only its type leaves this machine.
+		fault.Warn("HANDLER_FAILED", "a handler failed", "message", m.String(), "error", err)
+		*result = outcome{reason: typeOf(err)}
+	}
+	result.err = err
 }

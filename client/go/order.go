@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"unibus/internal/fault"
-	v1 "unibus/v1"
 )
 
 // After a job that came too early, its room pauses for a time that doubles. It begins short, because another worker may
@@ -23,43 +22,88 @@ const (
 // the consumer need this option, and it excludes [Parallel].
 func InOrder() WorkOption { return func(o *workOptions) { o.inOrder = true } }
 
-// order is what a worker with [InOrder] knows. It belongs to the holder of the worker's only slot.
+// order is what a worker with [InOrder] knows.
 type order struct {
-	// next directly follows the job that has just been acknowledged, so it may begin without asking the consumer.
-	next place
-	// pauses has the last pause of each room whose jobs wait, by id.
+	// next may begin without asking the consumer, because it directly follows a job that has just succeeded, or because
+	// the consumer has said so. It lies in this history.
+	next    place
+	history uint64
+	// isInDoubt is true if a success was not recorded. That job will come again, and later ones must wait for it.
+	isInDoubt bool
+	// pauses has the last pause of each room whose jobs wait, by id. It belongs to the goroutine that fetches.
 	pauses map[string]time.Duration
 }
 
-// takeTurn reports whether a job may begin. If not, it releases the job, and pauses its room.
-func (p *pool) takeTurn(ctx context.Context, held lease, m *Message, job *v1.Delivery) (bool, error) {
-	isNext := p.order.next == place{m.room, m.Sequence}
+func (o *order) noteSuccess(room string, sequence uint64) {
+	if !o.isInDoubt {
+		o.next = place{room, sequence + 1}
+	}
+}
+
+// beginBatch makes the first job of a fetch ask for its turn, unless the nodes have recorded all earlier successes.
+func (o *order) beginBatch(history uint64, hasOpenCalls bool) {
+	if hasOpenCalls || history != o.history {
+		o.next = place{}
+	}
+	o.history = history
+}
+
+// doubtOrder makes the next job ask for its turn, because a success was not recorded. It takes the lock.
+func (p *pool) doubtOrder() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	p.order.next = place{}
-	var state *v1.Consumer
-	var err error
-	if !isNext {
-		state, err = p.stateIn(ctx, held.room)
+	p.order.isInDoubt = true
+}
+
+// awaitsTurn reports whether the first queued job lacks nothing but its turn. The caller holds the lock.
+func (p *pool) awaitsTurn() bool {
+	if !p.inOrder || len(p.queue) == 0 || len(p.running) > 0 {
+		return false
 	}
-	if isNext || err == nil && state.AckedTo >= m.Sequence {
-		delete(p.order.pauses, m.room)
-		return true, nil
+	return p.order.next != place{p.queue[0].scope.room, p.queue[0].delivery.Sequence}
+}
+
+// takeTurn begins the job that awaits its turn if all earlier ones are done. Otherwise it releases the queued jobs, and
+// pauses their room. All earlier results must have been sent. It takes the lock.
+func (p *pool) takeTurn(ctx context.Context) error {
+	p.mu.Lock()
+	first := p.queue[0]
+	p.mu.Unlock()
+	room := first.scope.room
+	subject := first.message.Subject
+	state, err := p.stateIn(ctx, first.held.room)
+	hasTurn := err == nil && state.AckedTo >= first.delivery.Sequence
+
+	p.mu.Lock()
+	// Nothing has renewed the job meanwhile.
+	if now := time.Now(); hasTurn && now.Before(first.renewAt) {
+		p.releaseQueueIfDue(now)
+		p.order.isInDoubt = false
+		p.order.next = place{room, first.delivery.Sequence}
+		p.dispatch(now)
+	} else {
+		p.releaseQueue(0)
+	}
+	p.mu.Unlock()
+
+	switch unread := p.deferred; {
+	case hasTurn:
+		delete(p.order.pauses, room)
+		return nil
+	case err != nil:
+		return fault.Harmless(err)
+	case p.untilEmpty && unread != nil && unread.room == room && unread.sequence >= state.AckedTo:
+		// A missing key may never come.
+		return unread.err
 	}
 
-	held.settle(context.WithoutCancel(ctx), v1.Settlement_OUTCOME_RELEASE, 0, "", job)
-	if err != nil {
-		return false, fault.Harmless(err)
-	}
-	// A missing key may never come.
-	if unread := p.deferred; p.untilEmpty && unread != nil && unread.room == m.room && unread.sequence >= state.AckedTo {
-		return false, unread.err
-	}
-
-	pause := min(max(2*p.order.pauses[m.room], orderPauseMin), orderPauseMax)
-	p.order.pauses[m.room] = pause
+	pause := min(max(2*p.order.pauses[room], orderPauseMin), orderPauseMax)
+	p.order.pauses[room] = pause
 	if p.room != nil {
 		sleep(ctx, pause)
 	} else {
-		p.parked[m.room] = parking{m.Subject, time.Now().Add(pause)}
+		p.parked[room] = parking{subject, time.Now().Add(pause)}
 	}
-	return false, nil
+	return nil
 }

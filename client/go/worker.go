@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strings"
-	"sync"
 	"time"
 
 	"unibus/internal/e2e"
@@ -23,15 +21,15 @@ const (
 	// A worker that is stopped waits for its last fetch, so that no job is left with nobody.
 	fetchWaitMs      = 2000
 	workerRetryPause = 200 * time.Millisecond
-	defaultAckWait   = 30 * time.Second
-	// This many characters of a failure's reason are sent. The nodes store fewer.
-	reasonCharsMax = 1000
 )
 
 // Run creates the consumer unless it exists, and calls the handler for each job. A job is
 // acknowledged when its handler returns nil, and delivered again after an error or a panic, except after [DeadLetter].
 // [RetryIn] chooses the delay. The worker extends the lease of a job while its handler runs, and outlasts outages of
 // the cluster. It logs the jobs that it cannot read, and those that retention has deleted.
+//
+// While its jobs are quick, the worker fetches further ones ahead, and acknowledges them together. It gives back those
+// that have waited for a handler for a fraction of a second, so that other workers can take them.
 //
 // If a job is taken from the worker nevertheless, its handler's context ends with the cause [ErrOutOfOrder], and its
 // result is ignored. Until a handler has returned, the worker starts no other one for the same job or ordering key.
@@ -74,20 +72,25 @@ func (c *Consumer) run(ctx context.Context, handler func(context.Context, *Messa
 		return err
 	}
 	w.id = rand.Uint64() | 1
-	p := &pool{worker: w, workOptions: o, handler: handler, slots: make(chan struct{}, o.parallel)}
-	p.claims.running = map[scope]bool{}
-	p.order.pauses = map[string]time.Duration{}
+	// A worker that is stopped finishes its work.
+	lasting, end := c.bus.conn.Bind(context.WithoutCancel(ctx))
+	defer end(nil)
+	p := w.newPool(ctx, lasting, handler, o)
 	o.onReady()
 
-	defer p.running.Wait()
+	defer p.drain()
 	left := noJobs
 	for ctx.Err() == nil {
-		wasIdle := len(p.slots) == 0
+		err := p.awaitFree(ctx)
+		carryTo, wasIdle := p.beginRound()
 		waitMs := uint64(fetchWaitMs)
-		if o.untilEmpty && left == noJobs {
+		if carryTo != "" || o.untilEmpty && left == noJobs {
 			waitMs = 0
 		}
-		count, err := w.round(ctx, waitMs, p.fill)
+		count := 0
+		if err == nil {
+			count, err = w.round(ctx, waitMs, carryTo, p.fill)
+		}
 		isEmpty := o.untilEmpty && count == 0 && wasIdle && err == nil
 		left = noJobs
 		if isEmpty {
@@ -106,8 +109,12 @@ func (c *Consumer) run(ctx context.Context, handler func(context.Context, *Messa
 		case left != noJobs:
 		case isEmpty:
 			return nil
-		case o.untilEmpty && count == 0:
-			sleep(ctx, workerRetryPause)
+		case o.untilEmpty && count == 0 && carryTo == "":
+			select {
+			case <-p.changed:
+			case <-time.After(workerRetryPause):
+			case <-ctx.Done():
+			}
 		}
 	}
 	return nil
@@ -120,75 +127,102 @@ func sleep(ctx context.Context, pause time.Duration) {
 	}
 }
 
-// pool runs the handlers of a worker.
-type pool struct {
-	*worker
-	workOptions
-	handler func(context.Context, *Message) error
-	// slots has an element for each job that the worker holds or is about to fetch.
-	slots    chan struct{}
-	running  sync.WaitGroup
-	claims   claims
-	order    order
-	capCheck sync.Once
+// awaitFree waits until the queue is empty and a handler is free, or the worker is stopped.
+func (p *pool) awaitFree(ctx context.Context) error {
+	for ctx.Err() == nil {
+		p.mu.Lock()
+		isFree := len(p.queue) == 0 && p.free() > 0
+		awaitsTurn := p.awaitsTurn()
+		if awaitsTurn {
+			p.acknowledge()
+		}
+		isSettled := p.calls == 0
+		p.mu.Unlock()
+
+		switch {
+		case isFree:
+			return nil
+		case awaitsTurn && isSettled:
+			if err := p.takeTurn(ctx); err != nil {
+				return err
+			}
+		default:
+			select {
+			case <-p.changed:
+			case <-ctx.Done():
+			}
+		}
+	}
+	return nil
 }
 
-// reserve waits for a free handler, and takes all that are free.
-func (p *pool) reserve(ctx context.Context) int {
-	if ctx.Err() != nil {
-		return 0
+// beginRound returns the room to which a fetch is to carry successes, or the empty string if the round may wait for jobs.
+// It also reports whether the worker has no job without a recorded result.
+func (p *pool) beginRound() (carryTo string, isIdle bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if last := len(p.succeeded) - 1; last >= 0 {
+		room := p.succeeded[last].scope.room
+		if _, isParked := p.parked[room]; !isParked {
+			return room, false
+		}
 	}
-	select {
-	case p.slots <- struct{}{}:
-	case <-ctx.Done():
-		return 0
-	}
-	count := 1
-	for ; count < fetchCountMax && len(p.slots) < cap(p.slots); count++ {
-		p.slots <- struct{}{}
-	}
-	return count
+	p.beginWaiting()
+	return "", p.isIdle()
 }
 
-// fill takes as many jobs as handlers are free, so that none waits here while another worker is idle.
+// fill takes jobs for the free handlers, and further ones while jobs are quick. The fetch carries earlier successes.
 func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error) {
-	free := p.reserve(ctx)
-	if free == 0 {
-		return 0, nil
+	if err := p.awaitFree(ctx); err != nil || ctx.Err() != nil {
+		return 0, err
 	}
-	defer func() {
-		for range free {
-			<-p.slots
-		}
-	}()
+	p.mu.Lock()
+	free := min(p.free(), fetchCountMax)
+	request := p.newFetch(room, min(free+p.prefetch.next(p.parallel), fetchCountMax), waitMs)
+	request.Prefetch = request.CountMax - uint32(free)
+	carried := p.carry(room, request)
+	p.mu.Unlock()
 
-	var blocked error
-	count, err := p.fetch(ctx, room, free, waitMs, func(held lease, m *Message, job *v1.Delivery) {
-		wanted := scopeOf(m, held.fetched.KeyHeader)
-		if p.inOrder {
-			var hasTurn bool
-			if hasTurn, blocked = p.takeTurn(ctx, held, m, job); !hasTurn {
-				return
-			}
-			wanted = scope{room: m.room}
+	begun := time.Now()
+	var answer *v1.FetchResponse
+	var err error
+	if len(carried) > 0 {
+		answer, err = p.sendCarrying(request, carried)
+	} else {
+		answer, err = p.send(ctx, request)
+	}
+	if err != nil {
+		return 0, err
+	}
+
+	fetchedAt := time.Now()
+	if len(carried) > 0 || waitMs == 0 {
+		p.mu.Lock()
+		p.prefetch.fetchTime = fetchedAt.Sub(begun)
+		p.mu.Unlock()
+	}
+	jobs := make([]*job, 0, len(answer.Deliveries))
+	count, err := p.open(ctx, room, request, answer, func(held lease, m *Message, delivery *v1.Delivery) {
+		j := &job{message: m, delivery: delivery, held: held, scope: scope{room: m.room}}
+		if !p.inOrder {
+			j.scope = scopeOf(m, answer.KeyHeader)
 		}
-		if p.parallel > 1 {
-			p.capCheck.Do(func() { p.running.Go(func() { p.warnIfCapped(ctx, held.room) }) })
-		}
-		free--
-		release := p.claims.claim(m, wanted)
-		p.running.Go(func() {
-			defer func() { <-p.slots }()
-			// A worker that is stopped finishes its work.
-			lasting := context.WithoutCancel(ctx)
-			if release == nil {
-				held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, blockedDelayMs, "", job)
-			} else if p.work(lasting, held, m, job, release) && p.inOrder {
-				p.order.next = place{room, job.Sequence + 1}
-			}
-		})
+		j.isPrefetched = request.Prefetch > 0
+		j.renewAt = fetchedAt.Add(held.renewalInterval())
+		jobs = append(jobs, j)
 	})
-	return count, cmp.Or(err, blocked)
+	if len(jobs) == 0 {
+		return count, err
+	}
+	p.enqueue(jobs)
+	if p.parallel > 1 {
+		p.capCheck.Do(func() {
+			p.mu.Lock()
+			defer p.mu.Unlock()
+			p.startCall(0, func() { p.warnIfCapped(ctx, request.Room) })
+		})
+	}
+	return count, err
 }
 
 // stateIn returns the state of the consumer in a room. It does not wait out an outage.
@@ -213,51 +247,6 @@ func (p *pool) warnIfCapped(ctx context.Context, room *v1.RoomRef) {
 			"room", state.Subject, "consumer", p.name, "parallel", p.parallel,
 			"remedy", "raise the consumer's limit with the option UnackedMax")
 	}
-}
-
-// work runs a job, sends its result, and reports whether the nodes have recorded it as done. It calls release once the
-// handler has returned, which may be later.
-func (p *pool) work(ctx context.Context, held lease, m *Message, job *v1.Delivery, release func()) (isDone bool) {
-	p.bus.unfinished.Add(1)
-	defer p.bus.unfinished.Add(-1)
-	owning, lose := context.WithCancelCause(ctx)
-	defer lose(nil)
-	extending, stop := context.WithCancel(owning)
-	var extender sync.WaitGroup
-	renew := func() {
-		if lost := held.settle(extending, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", job); len(lost) > 0 {
-			lose(held.noteLoss(job))
-		}
-	}
-	extender.Go(func() { held.extend(extending, renew) })
-
-	operation := Operation{Name: "process", Subject: m.Subject, Consumer: p.name, Message: m}
-	result := p.bus.handle(owning, operation, p.timeout, func(ctx context.Context, m *Message) ([]byte, error) {
-		defer release()
-		return nil, p.loadAndHandle(ctx, m)
-	})
-	stop()
-	extender.Wait()
-	if owning.Err() != nil {
-		return false
-	}
-
-	settlement := v1.Settlement_OUTCOME_ACK
-	if result.isDead {
-		settlement = v1.Settlement_OUTCOME_TERM
-	} else if result.reason != "" {
-		settlement = v1.Settlement_OUTCOME_NAK
-	}
-	lost, err := held.report(ctx, settlement, result.delayMs, result.reason, job)
-	held.warnUnrecorded(ctx, err)
-	return settlement == v1.Settlement_OUTCOME_ACK && err == nil && len(lost) == 0
-}
-
-func (p *pool) loadAndHandle(ctx context.Context, m *Message) error {
-	if m.load(ctx, p.contentMax); m.loadErr != nil && ctx.Err() != nil {
-		return m.loadErr
-	}
-	return p.handler(ctx, m)
 }
 
 // worker fetches and opens the jobs of a consumer. Only one goroutine at a time uses its own fields.
@@ -329,42 +318,45 @@ func pausedError(state *v1.Consumer) error {
 	return fault.Advise(err, "to resume it, run: unibusctl consumer resume "+state.Subject+" "+state.Name)
 }
 
-// round calls fetch once for each room that has work, and returns the number of jobs.
+// round calls fetch once for each room that has work, and returns the number of jobs. carryTo is the room
+// of results that wait for a fetch, or empty. It gets a fetch if no room has work, since the results may free some.
 func (w *worker) round(
-	ctx context.Context, waitMs uint64, fetch func(ctx context.Context, room string, waitMs uint64) (int, error),
+	ctx context.Context, waitMs uint64, carryTo string,
+	fetch func(ctx context.Context, room string, waitMs uint64) (int, error),
 ) (int, error) {
 	if w.room != nil {
 		return fetch(ctx, w.room.id, waitMs)
 	}
 
 	request := &v1.FindWorkRequest{Filter: w.filter, Name: w.name, WaitMs: waitMs, ParkedRoomIds: w.parkedRooms(), WorkerId: w.id}
+	if carryTo != "" {
+		// Jobs that have succeeded must not count towards this worker's share.
+		request.WorkerId = 0
+	}
 	for _, room := range w.parked {
 		request.WaitMs = min(request.WaitMs, millis(time.Until(room.until)))
 	}
 	found, err := v1.NewWorkServiceClient(w.bus.conn).FindWork(ctx, request)
+	rooms := found.GetRoomIds()
+	if len(rooms) == 0 && carryTo != "" && err == nil {
+		rooms = [][]byte{[]byte(carryTo)}
+	}
 	total := 0
-	for _, room := range found.GetRoomIds() {
+	for _, room := range rooms {
 		count, err := fetch(ctx, string(room), 0)
 		if err != nil && !fault.IsGone(err) && !errors.Is(err, fault.ConsumerNotFound) {
 			return total, err
 		}
 		total += count
 	}
-	if total == 0 && len(found.GetRoomIds()) > 0 {
+	if total == 0 && len(rooms) > 0 && carryTo == "" {
 		sleep(ctx, workerRetryPause)
 	}
 	return total, err
 }
 
-// fetch takes up to count jobs of a room, passes the readable ones to accept, and returns the number of all.
-func (w *worker) fetch(
-	ctx context.Context, room string, count int, waitMs uint64, accept func(lease, *Message, *v1.Delivery),
-) (int, error) {
-	// The fetch outlasts a stop by the time that it may wait, but does not sit out an outage.
-	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
-	defer cancel()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(2*fetchWaitMs*time.Millisecond, cancel) })()
-	request := &v1.FetchRequest{
+func (w *worker) newFetch(room string, count int, waitMs uint64) *v1.FetchRequest {
+	return &v1.FetchRequest{
 		Room:     names.ByID(room),
 		Name:     w.name,
 		CountMax: uint32(count),
@@ -372,16 +364,38 @@ func (w *worker) fetch(
 		FetchId:  rand.Uint64() | 1,
 		WorkerId: w.id,
 	}
-	answer, err := w.service.Fetch(lasting, request)
-	if err != nil {
-		return 0, err
+}
+
+// outlast returns a context that outlasts a stop by the time that a fetch may wait, but does not sit out an outage.
+func outlast(ctx context.Context) (context.Context, context.CancelFunc) {
+	lasting, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	stop := context.AfterFunc(ctx, func() { time.AfterFunc(2*fetchWaitMs*time.Millisecond, cancel) })
+	return lasting, func() {
+		stop()
+		cancel()
 	}
+}
+
+// send makes a fetch that carries no results.
+func (w *worker) send(ctx context.Context, request *v1.FetchRequest) (*v1.FetchResponse, error) {
+	lasting, cancel := outlast(ctx)
+	defer cancel()
+	return w.service.Fetch(lasting, request)
+}
+
+// open passes the readable jobs of a fetch to accept, settles the others, and returns the number of all.
+func (w *worker) open(
+	ctx context.Context, room string, request *v1.FetchRequest, answer *v1.FetchResponse,
+	accept func(lease, *Message, *v1.Delivery),
+) (_ int, err error) {
+	lasting, cancel := outlast(ctx)
+	defer cancel()
 	w.noteMissed(ctx, room, answer)
 	deliveries := answer.GetBatch().GetDeliveries()
 	if len(deliveries) == 0 {
 		return 0, nil
 	}
-	if string(answer.Batch.RoomId) != room || len(deliveries) > count || len(answer.Deliveries) != len(deliveries) {
+	if string(answer.Batch.RoomId) != room || len(deliveries) > int(request.CountMax) || len(answer.Deliveries) != len(deliveries) {
 		return 0, fault.New(fault.Corrupt, "fetch from %s: a node has delivered the wrong jobs", w.filter)
 	}
 	if err := checkBatch(w.filter, answer.Batch); err != nil {
@@ -392,6 +406,8 @@ func (w *worker) fetch(
 		w.reader = w.bus.keys.NewReader()
 	}
 
+	// A slow job keeps its lease, and must not keep the rest of its batch in memory.
+	answer.Batch.Deliveries = nil
 	held := lease{w, request.Room, answer}
 	var lost []*v1.Delivery
 	if answer.Confirm && ctx.Err() == nil {
@@ -430,89 +446,4 @@ func (w *worker) fetch(
 		accept(held, m, delivery)
 	}
 	return len(deliveries), cmp.Or(err, held.settleUnreadable(lasting, unreadable))
-}
-
-// lease is the right to the jobs of one fetch.
-type lease struct {
-	*worker
-	room    *v1.RoomRef
-	fetched *v1.FetchResponse
-}
-
-// extend renews a lease early enough that one renewal may fail.
-func (l lease) extend(ctx context.Context, renew func()) {
-	ackWait := transport.Duration(l.fetched.AckWaitMs)
-	if ackWait == 0 {
-		ackWait = defaultAckWait
-	}
-	for sleep(ctx, ackWait/3); ctx.Err() == nil; sleep(ctx, ackWait/3) {
-		renew()
-	}
-}
-
-// settle is report, but only logs a failure, because the nodes deliver a job without a result again.
-func (l lease) settle(
-	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
-) (lost []*v1.Delivery) {
-	lost, err := l.report(ctx, result, delayMs, reason, jobs...)
-	l.warnUnrecorded(ctx, err)
-	return lost
-}
-
-func (l lease) warnUnrecorded(ctx context.Context, err error) {
-	if err != nil && ctx.Err() == nil && l.bus.jobWarnings.allows() {
-		fault.Warn("JOB_LOST", "the state of a job was not recorded, so it may be delivered again", "error", err)
-	}
-}
-
-// report sends a result or a renewal, and returns the jobs for which it came too late. It warns if work was in vain.
-func (l lease) report(
-	ctx context.Context, result v1.Settlement_Outcome, delayMs uint64, reason string, jobs ...*v1.Delivery,
-) (lost []*v1.Delivery, err error) {
-	reason = fmt.Sprintf("%.*s", reasonCharsMax, strings.ToValidUTF8(reason, "?"))
-	request := &v1.AckRequest{Room: l.room, Name: l.name, History: l.fetched.History, LongDelays: true}
-	for _, job := range jobs {
-		request.Settlements = append(request.Settlements, l.settlement(job.Sequence, result, delayMs))
-		if reason != "" {
-			request.Reasons = append(request.Reasons, &v1.FailureReason{Sequence: job.Sequence, Reason: reason})
-		}
-	}
-	answer, err := l.service.Ack(ctx, request)
-	if err != nil {
-		return nil, err
-	}
-	for _, job := range jobs {
-		if slices.ContainsFunc(answer.Lost, func(over *v1.SequenceRange) bool { return covers(over, job.Sequence) }) {
-			lost = append(lost, job)
-		}
-	}
-
-	switch recorded := uint64(len(jobs) - len(lost)); result {
-	case v1.Settlement_OUTCOME_ACK:
-		l.bus.counters.jobsDone.Add(recorded)
-	case v1.Settlement_OUTCOME_NAK, v1.Settlement_OUTCOME_TERM:
-		l.bus.counters.jobsFailed.Add(recorded)
-	default:
-		return lost, nil
-	}
-	for _, job := range lost {
-		l.noteLoss(job)
-	}
-	return lost, nil
-}
-
-func (l lease) settlement(sequence uint64, result v1.Settlement_Outcome, delayMs uint64) *v1.Settlement {
-	return &v1.Settlement{FirstSequence: sequence, Outcome: result, DelayMs: delayMs, LeaseId: l.fetched.LeaseId}
-}
-
-// noteLoss warns that a job no longer belongs to this worker, and returns that as an error.
-func (l lease) noteLoss(job *v1.Delivery) error {
-	subject := l.fetched.Batch.Subject
-	const problem = "sequence %d of %s was taken from this worker, so this run of it does not count: the worker " +
-		"did not renew it within the consumer's ack wait, or a command has moved or deleted it"
-	err := fault.Because(fault.New(fault.OutOfOrder, problem, job.Sequence, subject), context.Canceled)
-	remedy := fmt.Sprintf("for its state, run: unibusctl explain %s %d", subject, job.Sequence)
-	err = fault.Advise(fault.ForbidRetry(err), remedy)
-	fault.Warn("JOB_LOST", "a job is lost", "consumer", l.name, "error", err)
-	return err
 }
