@@ -298,6 +298,21 @@ fn rows_of_level_9() {
     check("outgoing-message-id", &v1::OutgoingMessage { id, ..Default::default() });
     check("row-message-id", &row::MessageIdRow { sequence: 7, digest: Some(9), ..Default::default() });
     check("row-id-page", &row::IdPageRow { hashes: ex::id(1), last_ms: ex::AT });
+    check("row-id-log", &row::IdLogRow { count: 1, first_chunk: 2, end_chunk: 3, indexed: 4, swept_to: 5, due_ms: 6 });
+    let chunk = row::IdChunkRow {
+        hashes: vec![1; 12].into(),
+        templates: vec![row::MessageIdRow { is_content_short: true, ..Default::default() }],
+        template_indexes: vec![2],
+        first_sequence: 3,
+        sequence_skips: vec![-4],
+        checksums: vec![5],
+        key_tags: vec![6],
+        digests: vec![7],
+        first_ms: 8,
+        last_ms: 9,
+    };
+    check("row-id-chunk", &chunk);
+    check("row-id-index", &row::IdIndexRow { children: 1, first_chunk: 2, entries: vec![3; 6].into() });
     check("row-room-ids", &row::RoomIdsRow { count: 65, first_page: 2, forgotten_ms: ex::AT, due_ms: ex::AT + 1 });
     check("row-skip-page", &row::SkipPageRow { bits: vec![1, 0, 2, 0], sum: 3, due_ms: ex::AT });
     let runs = vec![row::ExpiringRun { first_sequence: 7, count: 2, expires_ms: ex::AT }];
