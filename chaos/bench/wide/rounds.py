@@ -62,16 +62,15 @@ class Rounds:
     def _publish_ids(self, number: int, turns: Turns, languages: list[str], seconds: float) -> None:
         """The languages take turns at adding ids to one room. A brief turn without ids follows each of them."""
         cluster = turns.clusters[UNIBUS]
-        for row in (IDS_LONG, PUB_LONG):
-            turns.create(cluster, row.name)
-            cluster.call(["unibusctl", "room", "update", row.name, "--retain-bytes", RETAINED, "--yes"])
-
         with ExitStack() as stack:
             clients = {}
             for language in languages:
                 for row in (IDS_LONG, PUB_LONG):
                     client = Client(cluster, language, turns.turn(cluster, language, row))
                     clients[Cell(language, row.name, UNIBUS)] = stack.enter_context(closing(client))
+            for row in (IDS_LONG, PUB_LONG):
+                cluster.call(["unibusctl", "room", "update", row.name, "--retain-bytes", RETAINED, "--yes"])
+
             while seconds > 0:
                 for cell, client in clients.items():
                     self._record(number, cell, client.measure(cluster.pids))

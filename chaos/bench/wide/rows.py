@@ -148,8 +148,9 @@ SHARE = Row(
     "share", "Four workers share 40 jobs of a second", "share", backlog=Backlog("share", count=40), seconds=15,
     beside=(),
 )  # fmt: skip
+# A worker needs seconds to start on these links. The time limit keeps that a small part of a slow worker's turn.
 DISTANT = Row(
-    "distant", "Worker with nodes 80 ms apart", "work", backlog=Backlog("distant", count=2_000), seconds=4
+    "distant", "Worker with nodes 80 ms apart", "work", backlog=Backlog("distant", count=2_000), seconds=15
 )  # fmt: skip
 # These two alternate, with the time limits as the lengths of their turns.
 IDS_LONG = Row("ids-long", "Publish with ids for minutes", "publish", tasks=100, has_ids=True, seconds=5, beside=())
