@@ -131,7 +131,8 @@ export const loads = {
 
   async share() {
     const workers = await Promise.all(numbers(SHARING_WORKERS).map(() => connect(CONSUMER)));
-    return consume((done) => Promise.all(workers.map((worker) => worker.work(turn.room, () => sleep(1000).then(done)))));
+    const start = (worker, done) => worker.work(turn.room, () => sleep(1000).then(done));
+    return consume((done) => Promise.all(workers.map((worker) => start(worker, done))));
   },
 
   async request() {
