@@ -40,6 +40,8 @@ pub enum Mutant {
     AckForgotten,
     /// A consumer drops messages that are due again instead of handing them out.
     RedeliveryDropped,
+    /// A delivery counts although the answer of its fetch was lost.
+    LostDeliveryCounted,
     /// A consumer with a key hands out all messages at once.
     KeyIgnored,
     /// Messages go when the fastest consumer is done, and not the slowest.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, select};
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use unibus_client::Client;
@@ -46,6 +46,8 @@ const REPAIR_ROUND_TRIPS: u32 = 100;
 const LOAD_BYTES_PER_SECOND: u64 = 500_000;
 /// Interval at which replicas are asked for reports.
 pub(crate) const SAMPLE: Duration = Duration::from_millis(50);
+/// Pause between two checks for a node that has exited by itself. Most runs end sooner, with all their checks.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Longest time until a resumed process turns to its next connection, in microseconds.
 const CATCH_UP_MICROS_MAX: u64 = 5_000;
@@ -151,7 +153,16 @@ where
 
 /// Runs a plan.
 pub fn run(plan: &Plan, trace: Option<&std::path::Path>) -> Report {
-    scripted(plan, trace, async |run, plan| run.all(plan).await)
+    scripted(plan, trace, async |run, plan| {
+        // Nobody restarts a node that has exited by itself, so the clients could wait for ever.
+        let has_failed = async {
+            while run.cluster.exits().is_empty() {
+                SimRuntime::sleep(EXIT_CHECK_INTERVAL).await;
+            }
+            Ok(())
+        };
+        select(Box::pin(run.all(plan)), Box::pin(has_failed)).await.factor_first().0
+    })
 }
 
 /// Runs `script` with the cluster of a plan, instead of its load and faults.
