@@ -139,12 +139,13 @@ func (t turn) timed(load string) string {
 
 // report is the output of `unibusctl bench`.
 type report struct {
-	Messages float64                     `json:"messages_per_second"`
-	Latency  *struct{ P50, P99 float64 } `json:"latency_us"`
+	Messages   float64                     `json:"messages_per_second"`
+	Deliveries float64                     `json:"deliveries_per_second"`
+	Latency    *struct{ P50, P99 float64 } `json:"latency_us"`
 }
 
 func (r report) figures() figures {
-	found := figures{rate: r.Messages}
+	found := figures{rate: max(r.Messages, r.Deliveries)}
 	if r.Latency != nil {
 		found[p50] = r.Latency.P50 / 1000
 		found[p99] = r.Latency.P99 / 1000
