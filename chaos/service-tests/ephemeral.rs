@@ -11,7 +11,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::entry_at;
 use unibus_proto::id::{GroupId, NodeId, ProducerId, RequestId, RequesterId};
 use unibus_proto::limits::{LEASE, SUBSCRIBER_QUEUE_BYTES_MAX};
-use unibus_proto::request::{DIRECT, REQUEST, Selector, TO, UNDELIVERED};
+use unibus_proto::request::{ASK, DIRECT, REPLY, REQUEST, Selector, TO, UNDELIVERED};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::{Instant, now, sleep, timeout};
@@ -641,6 +641,89 @@ fn every_node_knows_whether_a_room_is_served() {
             drop(replier);
             sleep::<SimEnv>(Duration::from_millis(500)).await;
             assert_eq!([is_served(&alice).await, is_served(&there).await], [false, false], "{subject}");
+        }
+    });
+}
+
+/// Publishes a step of a request of `requester`; returns the number of nodes to which it was sent.
+async fn send_step(user: &User, room: &Room, kind: &str, requester: RequesterId) -> u32 {
+    let mut request = user.publish_request(room, 1, &["step"]);
+    request.messages[0].headers = vec![Header { name: kind.into(), value: requester.request([1; 8]).to_string() }];
+    let response = user.service.publish(&user.caller, request).await.unwrap();
+    let Some(Outcome::Accepted(accepted)) = response.outcomes[0].outcome else { panic!("{response:?}") };
+    accepted.nodes
+}
+
+#[test]
+fn a_step_of_a_request_goes_only_to_the_nodes_of_its_addressees() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 1).await;
+        let second = alice.at(cluster.service(2)).await;
+        let third = alice.at(cluster.service(3)).await;
+        let room = alice.create_with("rpc.upper", EPHEMERAL).await;
+        let _replier = subscribe_as(&alice, &room, Selector::Replier(REPLIER)).await;
+        let _bystander = subscribe_as(&second, &room, Selector::Requester(RequesterId([8; 8]))).await;
+        let mut requester = subscribe_as(&third, &room, Selector::Requester(REQUESTER)).await;
+
+        assert_eq!(send_step(&third, &room, ASK, REQUESTER).await, 1);
+        assert_eq!(send_step(&alice, &room, REPLY, REQUESTER).await, 1);
+        assert_eq!(next_headers(&mut requester).await, Some(vec![REPLY.to_owned()]));
+        let forwarded = [1, 2, 3].map(|node| cluster.service(node).counters().now().ephemeral_forwarded);
+        assert_eq!(forwarded, [1, 0, 1]);
+        assert_eq!(send_step(&alice, &room, REPLY, RequesterId([9; 8])).await, 3, "it may be changing its node");
+
+        let mut observer = listen(&second, "rpc.upper").await;
+        assert_eq!(send_step(&alice, &room, REPLY, REQUESTER).await, 2);
+        assert_eq!(observer.bursts(1).await, bursts("rpc.upper", &[(1, "step")]));
+    });
+}
+
+#[test]
+fn only_a_busy_requester_away_from_the_leader_is_advised_to_move() {
+    simulate(async {
+        let cluster = cluster().await;
+        cluster.spread().await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create_with("rpc.upper", EPHEMERAL).await;
+        let leader = alice.get(&room).await.unwrap().leader;
+        for node in 1..=3 {
+            let user = alice.at(cluster.service(node)).await;
+            let mut requester = subscribe_as(&user, &room, Selector::Requester(REQUESTER)).await;
+            let mut advice = Vec::new();
+            for replies in 0..40 {
+                send_step(&user, &room, REPLY, REQUESTER).await;
+                loop {
+                    match requester.next().await.unwrap().unwrap().item {
+                        Some(subscribe_response::Item::Ephemeral(_)) => break,
+                        Some(subscribe_response::Item::Heartbeat(beat)) => advice.push((replies, beat.request_node)),
+                        _ => {}
+                    }
+                }
+            }
+            assert_eq!(advice, if node as u64 == leader { vec![] } else { vec![(8, leader)] }, "node {node}");
+        }
+    });
+}
+
+#[test]
+fn a_replier_waits_for_the_other_nodes_when_it_moves_but_not_when_it_fails_over() {
+    simulate(async {
+        let cluster = cluster().await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create_with("rpc.upper", EPHEMERAL).await;
+        let _leases = subscribe_as(&alice, &room, Selector::Requester(REQUESTER)).await;
+
+        for is_move in [false, true] {
+            let request = SubscribeRequest {
+                filter: room.subject.clone(),
+                resume: vec![RoomPosition { room_id: room.room_id.clone(), next_sequence: 1, time_ms: 0 }],
+                selector: Some(Selector::Replier(REPLIER).to_wire()),
+                is_move,
+                ..SubscribeRequest::default()
+            };
+            let _replier = alice.subscribe_with(request).await.unwrap();
+            assert_eq!(cluster.service(1).told_nodes(), if is_move { 2 } else { 0 });
         }
     });
 }

@@ -89,7 +89,7 @@ fn clients_that_outlive_a_restore_are_not_misled() {
 #[test]
 fn requests_are_cheap_and_fair_and_run_at_most_once() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "requests"]);
-    assert!(passed && output.contains("request-case 7"), "{output}");
+    assert!(passed && output.contains("request-case 12"), "{output}");
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Requests between the real SDK and real nodes: the number of their messages, fairness among requesters, and repliers
 //! that are busy, stop, crash or lose their node.
 
+mod routes;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
@@ -31,6 +33,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Run times of handlers, below and above the limit up to which a replier holds direct questions.
 const QUICK: Duration = Duration::from_millis(1);
 const SLOW: Duration = Duration::from_millis(50);
+/// Time in which a busy program has moved to the room's leader, and has closed its earlier subscription.
+const MOVE_TIME: Duration = Duration::from_millis(300);
 
 type Bus = Unibus;
 type Checked<T = ()> = Result<T, Box<dyn std::error::Error>>;
@@ -55,6 +59,11 @@ async fn script(run: &Run, plan: &Plan) -> Result<(), Violation> {
         ("a refused question", refused_for_good(run).boxed_local()),
         ("repliers that end", endings(run).boxed_local()),
         ("faults", faults(run).boxed_local()),
+        ("concurrent requests", routes::shared_signatures(run).boxed_local()),
+        ("pinned programs", routes::pinned(run).boxed_local()),
+        ("an unreachable leader", routes::unreachable_leader(run).boxed_local()),
+        ("a changing leader", routes::changing_leader(run).boxed_local()),
+        ("distant nodes", routes::distant(run).boxed_local()),
     ];
     for (name, case) in cases {
         let invariant = "a request is cheap, and runs at most once";
@@ -73,8 +82,8 @@ async fn consecutive(run: &Run) -> Checked {
     room.serve(QUICK, true).await?;
     let callers = room.callers(21).await?;
     let mut subscriber = callers[0].subscribe(room.subject).await?;
-    room.ask(&callers[20]).await?;
-    SimRuntime::sleep(SLOW).await;
+    room.compete(&callers[20..], 20).await?;
+    SimRuntime::sleep(MOVE_TIME).await;
 
     let before = room.traffic();
     let mut questions = Vec::new();
