@@ -99,36 +99,6 @@ func typeOf(err error) string {
 	return typeOf(inner)
 }
 
-// handle runs a handler until it returns or panics, its timeout is over, or the context ends.
-func (b *Bus) handle(
-	ctx context.Context, operation Operation, timeout time.Duration,
-	handler func(context.Context, *Message) ([]byte, error),
-) outcome {
-	m := operation.Message
-	sequence := m.Sequence
-	ctx, end := b.tracer.Start(ctx, operation)
-	ctx, unbind := b.conn.Bind(ctx)
-	defer unbind(nil)
-	ctx, cancel := context.WithTimeout(ctx, timeout)
-	defer cancel()
-
-	done := make(chan outcome, 1)
-	go func() {
-		var result outcome
-		defer func() { done <- result }()
-		callHandler(ctx, m, handler, &result)
-	}()
-
-	select {
-	case result := <-done:
-		end(sequence, result.err)
-		return result
-	case <-ctx.Done():
-		end(sequence, context.Cause(ctx))
-		return abandoned(m, context.Cause(ctx), timeout)
-	}
-}
-
 // abandoned warns of a handler that is no longer awaited, and returns its outcome.
 func abandoned(m *Message, cause error, timeout time.Duration) outcome {
 	fault.Warn("HANDLER_FAILED", "a handler was abandoned", "message", m.String(), "cause", cause)
