@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use openraft_rt::AsyncRuntime;
 use unibus_broker_core::node::{Node, NodeConfig};
+use unibus_machine::Limits;
 use unibus_proto::id::NodeId;
 use unibus_raft_store::env::Clock;
 use unibus_sim_node::sim::clock::SimClock;
@@ -50,6 +51,8 @@ pub struct Hosts {
     clocks: BTreeMap<NodeId, SimClock>,
     processes: BTreeMap<NodeId, Domain>,
     starts: u64,
+    /// The limits of the state machine in the processes that start from now on.
+    pub limits: Limits,
 }
 
 impl Hosts {
@@ -60,6 +63,7 @@ impl Hosts {
             clocks: BTreeMap::new(),
             processes: BTreeMap::new(),
             starts: 0,
+            limits: Limits::default(),
         }
     }
 
@@ -83,6 +87,7 @@ impl Hosts {
         let disk = self.disks.entry(id).or_insert_with(|| SimDisk::new(seed(), id.0, Path::new(DATA_DIR)));
         let rng = SimRng::stream(seed(), "process", self.starts);
         SimEnv::new(SimNet::new(self.hub.clone(), id), disk.clone(), self.clocks.entry(id).or_default().clone(), rng)
+            .with_limits(self.limits)
     }
 
     /// Starts a node in a new process on its host.

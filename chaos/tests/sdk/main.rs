@@ -6,6 +6,7 @@
 #[path = "../../service-tests/cluster.rs"]
 mod cluster;
 mod healing;
+mod id_window;
 mod invitations;
 mod rejoin;
 mod root;
