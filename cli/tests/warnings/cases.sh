@@ -277,13 +277,15 @@ shared_services() {
 }
 
 shared_machine() {
-  echo 'listen = "127.0.0.1:0"' >gate.toml
-  q whoami
+  q room create "$room"
+  start_gates
+  # The room stays empty, so the forward only tries to save its position.
+  printf 'listen = "127.0.0.1:0"\n[[forward]]\nname = "f"\nroom = "%s"\nurl = "%s"\n' "$room" "$(cat gate0.url)" >forward.toml
   cp -R "$XDG_DATA_HOME" copy
   # A file takes the place of the gate's folder.
   rm -rf copy/unibus/gate
   touch copy/unibus/gate
-  warns NOT_SAVED 'XDG_DATA_HOME=$PWD/copy until_warned gate'
+  warns NOT_SAVED 'XDG_DATA_HOME=$PWD/copy until_warned gate --config forward.toml'
 
   warns FILE_LIMIT_LOW 'ulimit -n 512; until_warned gate'
 
