@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
+import { spawnSync } from "node:child_process";
 import { once } from "node:events";
 import { join } from "node:path";
 import { setTimeout } from "node:timers/promises";
@@ -76,7 +76,8 @@ check("the jobs behind a handler that blocks the event loop go to another worker
   const handle = (job: Job): void => {
     const deadline = performance.now() + TIMEOUT_MS / 2;
     while (job.text === "40" && done.length < 59 && performance.now() < deadline) {
-      const output = execFileSync(join(bin, "unibusctl"), other, { encoding: "utf8", stdio: "pipe" });
+      // The command ends with an error, because this worker still holds a job.
+      const output = spawnSync(join(bin, "unibusctl"), other, { encoding: "utf8" }).stdout;
       done.push(...(output.match(/(?<=^job )\d+$/gm) ?? []));
     }
     done.push(job.text);
