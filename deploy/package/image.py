@@ -115,8 +115,7 @@ def write(
                 "os": "linux",
                 "config": {
                     "User": f"{USER}:{USER}",
-                    # A heap for each thread would nearly double the memory that keys take.
-                    "Env": ["PATH=/usr/bin", "MALLOC_ARENA_MAX=2"],
+                    "Env": ["PATH=/usr/bin"],
                     "Entrypoint": ["unibus-node"],
                     "Cmd": ["run", "--config", "/etc/unibus/node.toml"],
                     "ExposedPorts": {"7400/tcp": {}, "7401/udp": {}},
