@@ -371,6 +371,7 @@ impl<E: Env> Service<E> {
     pub(super) fn describe_room(&self, permit: &Permit) -> Room {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
+        let id_reach_ms = replica.as_ref().and_then(|it| it.view(|machine| machine.id_reach_ms(permit.room)));
         let history = replica.map(|it| it.view(|machine| machine.history())).unwrap_or_default();
         let row = permit.row.clone();
         Room {
@@ -392,7 +393,7 @@ impl<E: Env> Service<E> {
             keyrings: uses_keyrings(&permit.row),
             guests: takes_guests(&permit.row),
             feature_level: self.shards().served_level(),
-            id_window_ms: id_window_ms(&permit.row),
+            id_window_ms: id_window_ms(&permit.row).min(id_reach_ms.unwrap_or(u64::MAX)),
             history,
         }
     }

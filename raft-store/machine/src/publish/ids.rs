@@ -319,6 +319,14 @@ impl Machine {
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
     }
 
+    /// Returns how far back a room remembers every id if it may forget some early, which it does only below
+    /// [`ID_LOG_LEVEL`]. Call it only on a shard.
+    pub fn id_reach_ms(&self, room: RoomId) -> Option<u64> {
+        let group = self.group_row();
+        let forgotten_ms = own_rows::forgotten_ms(self.rows(), room);
+        (group.feature_level < ID_LOG_LEVEL && forgotten_ms > 0).then(|| group.at_ms.saturating_sub(forgotten_ms))
+    }
+
     /// Returns the log time from which the id window of a room's oldest message ids counts, or `None` if it has none. Call
     /// it only on a shard.
     pub fn oldest_id_ms(&self, room: RoomId) -> Option<u64> {

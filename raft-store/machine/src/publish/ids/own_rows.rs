@@ -32,6 +32,11 @@ pub(super) fn count(rows: &dyn Rows, room: RoomId) -> u64 {
     rows::get::<RoomIdsRow>(rows, &Key::RoomIds(room)).map_or(0, |ids| ids.count)
 }
 
+/// Returns the log time of the newest id that the room has forgotten, or 0.
+pub(super) fn forgotten_ms(rows: &dyn Rows, room: RoomId) -> u64 {
+    rows::get::<RoomIdsRow>(rows, &Key::RoomIds(room)).map_or(0, |ids| ids.forgotten_ms)
+}
+
 /// Returns the log time from which the lifetime of the oldest ids counts.
 pub(super) fn oldest_ms(rows: &dyn Rows, room: RoomId) -> Option<u64> {
     Some(oldest_page(rows, room, &rows::get(rows, &Key::RoomIds(room))?)?.last_ms)

@@ -48,8 +48,9 @@ pub(crate) fn restore_ids(
 ) -> Result<(), Reject> {
     let parsed: Vec<_> = saved.iter().map(|saved| parse_saved_id(room, saved)).collect::<Result<_, _>>()?;
     let mut store = IdStore::open(step.rows, id);
-    // The room's limit does not apply, because a full room must fit into its copy, also when a step is repeated.
-    require(store.has_space_for(saved.len()), || too_many_ids_error(room, store.oldest_age_ms(step)))?;
+    // The limit is doubled, because a full room must fit into its copy, also when a step is repeated.
+    let has_space = store.count() < 2 * step.limits.room_ids && store.has_space_for(saved.len());
+    require(has_space, || too_many_ids_error(room, store.oldest_age_ms(step)))?;
 
     for ((hash, row), saved) in parsed.into_iter().zip(saved) {
         if store.find(step, hash).is_none() {

@@ -68,8 +68,13 @@ impl IdStore {
     /// Returns whether the room refuses new ids.
     pub(super) fn is_full(&self, step: &Step<'_>) -> bool {
         // A message may bring an id and an alias.
-        let has_space = self.log.count() + self.own_rows < step.limits.room_ids && self.has_space_for(2);
+        let has_space = self.count() < step.limits.room_ids && self.has_space_for(2);
         step.group.feature_level >= ID_LOG_LEVEL && !has_space
+    }
+
+    /// Returns the number of the room's ids.
+    pub(super) fn count(&self) -> u64 {
+        self.log.count() + self.own_rows
     }
 
     /// Returns whether the format can hold `ids` more ids, whatever the room's limit.
