@@ -132,9 +132,11 @@ pub unsafe extern "C" fn unibus_poll(engine: u64, buffer: *mut u8, capacity: usi
 /// The pointer must meet the requirements in `unibus.h`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn unibus_take_task(engine: u64, id: u64, buffer: *mut u8, capacity: usize) -> i64 {
-    // SAFETY: the caller's buffer has `capacity` bytes, which no other thread uses meanwhile.
-    let buffer: &mut [u8] =
-        if capacity == 0 { &mut [] } else { unsafe { std::slice::from_raw_parts_mut(buffer, capacity) } };
+    let buffer: &mut [u8] = match capacity {
+        0 => &mut [],
+        // SAFETY: the caller's buffer has `capacity` bytes, which no other thread uses meanwhile.
+        _ => unsafe { std::slice::from_raw_parts_mut(buffer, capacity) },
+    };
     with_engine(engine, |engine| engine.take_task(id, buffer) as i64).unwrap_or(NO_ENGINE_RETURN_CODE.into())
 }
 

@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, ready};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use unibus_proto::id::RoomId;
@@ -271,6 +273,15 @@ pub(super) async fn defer_unreadable(leases: Vec<Lease>, delay: Duration) -> Res
 /// were lost.
 pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<Vec<Sequence>, Error> {
     let Some((batch, held)) = end_renewals(leases).await else { return Ok(Vec::new()) };
+    report_outcome(batch, held, outcome).await
+}
+
+/// Like [`settle`], for messages whose renewals have ended.
+async fn report_outcome(
+    batch: Arc<LeaseBatch>,
+    held: Vec<HeldMessage>,
+    outcome: JobOutcome,
+) -> Result<Vec<Sequence>, Error> {
     let lost = lost_among(&held, &batch.report(&held, report_of(outcome)).await?.lost);
     count_outcomes(&batch.source, outcome, held.len() - lost.len());
     Ok(lost)
@@ -278,8 +289,9 @@ pub(super) async fn settle(leases: Vec<Lease>, outcome: JobOutcome) -> Result<Ve
 
 /// The outcome of a fetch that has acknowledged jobs.
 pub(super) struct Exchange {
-    /// The sequences of those jobs that were lost, or the error of the acknowledgement.
-    pub lost: Result<Vec<Sequence>, Error>,
+    /// The sequences of those jobs that were lost, or the error of the acknowledgement. It is pending only if the
+    /// acknowledgement waits for its shard, while the worker of a filter goes on with its other rooms.
+    pub lost: BoxFuture<'static, Result<Vec<Sequence>, Error>>,
     pub fetched: Result<LeasedMessages, Error>,
 }
 
@@ -292,11 +304,19 @@ pub(super) async fn acknowledge_and_fetch(leases: Vec<Lease>, size: FetchSize) -
     let request = consumer.fetch_after(&held, batch.consumer.history_of(held[0].sequence), size);
 
     let fetch = || consumer.fetch_with_request(request.clone(), Duration::ZERO);
-    let (lost, fetched) = match source.retry_during_outage(fetch).await {
+    let has_other_rooms = source.single_room_consumer().is_none();
+    let answer = if has_other_rooms { fetch().await } else { source.retry_during_outage(fetch).await };
+    let (lost, fetched) = match answer {
         Ok(answer) => {
             let lost = lost_among(&held, &answer.lost);
             lost.iter().for_each(|sequence| batch.warn_of_loss(*sequence));
             (Ok(lost), Ok(source.lease(&consumer, answer)))
+        }
+        Err(error) if error.is_transient() && has_other_rooms => {
+            return Exchange {
+                lost: report_outcome(batch.clone(), held, JobOutcome::Done).boxed(),
+                fetched: Ok(Vec::new()),
+            };
         }
         Err(error) if error.is_transient() => (Err(error.clone()), Err(error)),
         // The fetch may have been refused together with its results. If its room is gone, the next fetch finds out
@@ -310,7 +330,7 @@ pub(super) async fn acknowledge_and_fetch(leases: Vec<Lease>, size: FetchSize) -
     if let Ok(lost) = &lost {
         count_outcomes(source, JobOutcome::Done, held.len() - lost.len());
     }
-    Exchange { lost, fetched }
+    Exchange { lost: ready(lost).boxed(), fetched }
 }
 
 /// Reports the same outcome for messages of a consumer whose leases are not known.

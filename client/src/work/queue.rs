@@ -4,6 +4,8 @@
 //! A job stays in the queue until a handler begins it, so the worker can give it back until then. The consumer keeps the
 //! order of keys, and a [`Claim`] covers the handlers that outlive their delivery.
 
+#![expect(clippy::disallowed_types, reason = "only the worker's loop waits on the `Notify`, so it has no wake order")]
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;

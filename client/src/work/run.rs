@@ -327,10 +327,13 @@ impl WorkerLoop {
     fn on_completion(&mut self, completion: Completion) {
         match completion {
             Completion::Exchanged(places, took, exchange) => {
-                let Exchange { lost, fetched } = *exchange;
+                let Exchange { mut lost, fetched } = *exchange;
                 self.is_refilling = false;
                 self.jobs.lock().pace.record_round_trip(took);
-                self.on_acknowledged(places, lost);
+                match (&mut lost).now_or_never() {
+                    Some(lost) => self.on_acknowledged(places, lost),
+                    None => self.steps.push(lost.map(|lost| Completion::Acknowledged(places, lost)).boxed()),
+                }
                 self.on_fetched(fetched);
             }
             Completion::Opened(deliveries) => self.on_decrypted(deliveries),

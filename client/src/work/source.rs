@@ -1,11 +1,15 @@
 //! The source of a worker's jobs: it fetches messages and decrypts them.
 
+#![expect(clippy::disallowed_types, reason = "only the worker's loop waits on the `Notify`, so it has no wake order")]
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
+use futures::future::ready;
 use tokio::sync::{Mutex, Notify, OnceCell};
 use unibus_host::warning::WarningCode;
 use unibus_proto::id::{ConsumerName, RoomId};
@@ -287,7 +291,11 @@ impl JobSource {
         if self.take_turn(leases[0].room_id()).await {
             return lease::acknowledge_and_fetch(leases, size).await;
         }
-        Exchange { lost: lease::settle(leases, JobOutcome::Done).await, fetched: Ok(Vec::new()) }
+        let mut lost = lease::settle(leases, JobOutcome::Done).boxed();
+        if let Some(answer) = timeout(self.platform(), TURN_TIMEOUT, &mut lost).await {
+            lost = ready(answer).boxed();
+        }
+        Exchange { lost, fetched: Ok(Vec::new()) }
     }
 
     /// Returns whether the next fetch may go to `room`.
