@@ -163,6 +163,8 @@ func (p *pool) runFrom(j *job) {
 	}()
 
 	for ; j != nil; j = p.finish(j, result) {
+		// The tracer, too, may panic or end the goroutine.
+		result = outcome{reason: panicked{}.Error(), err: panicked{}}
 		m := j.message
 		ctx, end := p.bus.tracer.Start(&j.ctx, Operation{Name: "process", Subject: m.Subject, Consumer: p.name, Message: m})
 		j.spanMu.Lock()
