@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use unibus_machine::level::FETCH_AHEAD_LEVEL;
 use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
@@ -383,7 +383,7 @@ impl<E: Env> Service<E> {
         let mut results =
             AckRequest { settlements: request.settlements, history: request.history, ..Default::default() };
         let has_results = !results.settlements.is_empty();
-        if has_results && self.shards().feature_level() < FETCH_AHEAD_LEVEL {
+        if has_results && self.shards().served_level() < FEATURE_LEVEL {
             // An older node would ignore results inside a fetch.
             response.lost = self.propose_ack(&target, std::mem::take(&mut results)).await?.lost;
         }
