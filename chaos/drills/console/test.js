@@ -173,7 +173,8 @@ await Stage.with(async (stage) => {
   for (const [name, step] of Object.entries(steps)) {
     const begun = Date.now();
     await step(stage, page).catch(async (error) => {
-      console.error(`FAILED: ${name}; the page says:\n${await page.locator("body").innerText()}`);
+      const newest = stage.browser.contexts().flatMap((context) => context.pages()).at(-1) ?? page;
+      console.error(`FAILED: ${name}; the page says:\n${await newest.locator("body").innerText()}`);
       throw error;
     });
     assert.deepEqual(stage.errors, [], `the browser has logged errors while it ${name}`);
