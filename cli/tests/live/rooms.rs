@@ -30,8 +30,8 @@ fn workers_of_a_filter_take_turns_between_rooms_and_settle_in_each() {
     assert_eq!(put.lines().count(), 3, "{put}");
     assert!(put.starts_with("jobs.a\tw\tmade\t"), "{put}");
 
-    // With a command, messages are worked on one by one.
-    assert_eq!(node.ok("consume 'jobs.>' w --count 5 -- cat"), "a1\nb1\nc1\na2\nb2\n");
+    // Slow jobs are not fetched ahead, so each turn has one.
+    assert_eq!(node.ok("consume 'jobs.>' w --count 5 -- sh -c 'sleep 0.6; cat'"), "a1\nb1\nc1\na2\nb2\n");
     let said = node.shell("u consume 'jobs.>' w --until-empty -- grep a4");
     assert_eq!((said.code, &*said.out), (Some(3), "a4\n"), "{}", said.err);
     assert!(
