@@ -31,7 +31,7 @@ func (c *Conn) Open(ctx context.Context, method string, preferred uint64) (*Stre
 }
 
 // OpenAt opens another stream at the node with this id. It returns nil if that fails, or if [Stream.CanMoveTo] is false.
-// That is no sign of an outage, because this stream works.
+// A failure is not reported as an outage, because the current stream still works.
 func (s *Stream) OpenAt(ctx context.Context, method string, id uint64) *Stream {
 	if !s.CanMoveTo(id) {
 		return nil
