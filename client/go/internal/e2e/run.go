@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"encoding/binary"
+	"slices"
 
 	"golang.org/x/crypto/chacha20poly1305"
 
@@ -28,17 +29,31 @@ const (
 )
 
 // sealRun encrypts messages under a key that is used only once. It takes a salt for each message from salts, and
-// returns the run for the head and a body for each message, of which only Attached and Run are set.
-func sealRun(key, salts []byte, drafts []Draft) (*v1.Run, []*v1.SealedBody) {
+// returns the run for the head and a body for each message, of which only Attached and Run are set. The attached bytes
+// and the paths lie in buffer.
+func sealRun(key, salts []byte, drafts []Draft, buffer *[]byte) (*v1.Run, []*v1.SealedBody) {
 	cipher := must(chacha20poly1305.New(key))
+	const pathBytesMax = pathStepsMax * sha256.Size
+	total := 0
+	for _, draft := range drafts {
+		total += pathBytesMax + paddedLength(draft.Body) + cipher.Overhead()
+	}
+	*buffer = slices.Grow((*buffer)[:0], total)
+	free := (*buffer)[:total]
+	reserve := func(size int) []byte {
+		reserved := free[:0:size]
+		free = free[size:]
+		return reserved
+	}
+
 	bodies := make([]*v1.SealedBody, len(drafts))
 	level := make([]hash, len(drafts))
 	for i, draft := range drafts {
 		place := &v1.RunPlace{Position: uint32(i), Salt: salts[i*saltBytes:][:saltBytes]}
-		place.Path = make([]byte, 0, pathStepsMax*sha256.Size)
+		place.Path = reserve(pathBytesMax)
 		size := paddedLength(draft.Body)
-		padded := make([]byte, size, size+cipher.Overhead())
-		copy(padded, draft.Body)
+		padded := reserve(size + cipher.Overhead())[:size]
+		clear(padded[copy(padded, draft.Body):])
 		padded[len(draft.Body)] = paddingMark
 		bodies[i] = &v1.SealedBody{Attached: cipher.Seal(padded[:0], runNonce(place), padded, nil), Run: place}
 		level[i] = hashLeaf(bodies[i], draft.Headers)

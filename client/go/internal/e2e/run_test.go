@@ -51,7 +51,8 @@ func TestRunsMatchTheSharedVectors(t *testing.T) {
 			bodies = append(bodies, sealed)
 		}
 
-		foundRun, found := sealRun(run.Key, salts, drafts)
+		// The buffer has been used before.
+		foundRun, found := sealRun(run.Key, salts, drafts, new(bytes.Repeat([]byte{0xff}, 1<<16)))
 		isEqual := func(a, b *v1.SealedBody) bool { return proto.Equal(a, b) }
 		if !proto.Equal(foundRun, run) || !slices.EqualFunc(found, bodies, isEqual) {
 			t.Errorf("found %v with %v, expected %v with %v", foundRun, found, run, bodies)
@@ -74,11 +75,27 @@ func sealMany(writer *Writer, first uint64, count int) (entries []Entry) {
 	return entries
 }
 
+func TestMixedRunsHaveEachHeadOpenedOnce(t *testing.T) {
+	w := newWorld(t, stored())
+	const runs = 4
+	entries := sealMany(w.writer(w.bob), 11, runs*runMessagesMax)
+	reader := w.alice.NewReader()
+	for position := range runMessagesMax {
+		for at := position; at < len(entries); at += runMessagesMax {
+			w.reads(reader, entries[at], strconv.Itoa(at))
+		}
+	}
+	if len(reader.heads) != runs {
+		t.Errorf("found %d opened heads, expected %d", len(reader.heads), runs)
+	}
+}
+
 func sealedOf(e Entry) *v1.SealedBody { return proto.CloneOf(parseSealed(e.Message.Body)) }
 
 func FuzzASealedBodyIsParsedAsByProtobuf(f *testing.F) {
 	whole := signed.Encode(&v1.SealedBody{
 		SessionId: make([]byte, 32), Ciphertext: []byte("head"), Attached: []byte("body"), Run: &v1.RunPlace{Position: 1},
+		Epoch: 1, KeyringId: []byte("keyring"), Ticket: []byte("ticket"),
 	})
 	twice := slices.Concat(whole, signed.Encode(&v1.SealedBody{Attached: []byte("later"), Epoch: 2}))
 	for length := range len(twice) + 1 {
@@ -150,14 +167,14 @@ func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
 	// A member learns the run's key by reading any of its messages.
 	member := w.alice.NewReader()
 	w.reads(member, run[0], "0")
-	key := member.sessions[member.order[0]].head.content.Run.Key
+	key := member.heads[0].content.Run.Key
 	drafts := numbered(5)
 	drafts[1].Body = []byte("forged")
 	var salts []byte
 	for _, e := range run {
 		salts = append(salts, sealedOf(e).Run.Salt...)
 	}
-	_, forged := sealRun(key, salts, drafts)
+	_, forged := sealRun(key, salts, drafts, new([]byte))
 
 	lies := map[string]Entry{}
 	for name, change := range map[string]func(*v1.SealedBody){
@@ -207,7 +224,7 @@ func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
 func TestCachedHashesNeitherExcuseAWrongPathNorBlockARightOne(t *testing.T) {
 	var pairs pairCache
 	for _, count := range []int{2, 5, 13, runMessagesMax} {
-		run, bodies := sealRun(signed.Random(chacha20poly1305.KeySize), signed.Random(count*saltBytes), numbered(count))
+		run, bodies := sealRun(signed.Random(chacha20poly1305.KeySize), signed.Random(count*saltBytes), numbered(count), new([]byte))
 		for i, sealed := range bodies {
 			opens := func() bool {
 				body, isBound := openRunMessage(run, sealed, nil, &pairs)
@@ -230,13 +247,13 @@ func TestCachedHashesNeitherExcuseAWrongPathNorBlockARightOne(t *testing.T) {
 func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
 	key := signed.Random(chacha20poly1305.KeySize)
 	for _, count := range []int{1, runMessagesMax + 1} {
-		run, bodies := sealRun(key, signed.Random(count*saltBytes), numbered(count))
+		run, bodies := sealRun(key, signed.Random(count*saltBytes), numbered(count), new([]byte))
 		if _, isBound := openRunMessage(run, bodies[0], nil, &pairCache{}); isBound {
 			t.Errorf("a run of %d messages was opened", count)
 		}
 	}
 
-	run, bodies := sealRun(key, signed.Random(2*saltBytes), numbered(2))
+	run, bodies := sealRun(key, signed.Random(2*saltBytes), numbered(2), new([]byte))
 	for _, head := range []*v1.SealedContent{{HeadersHash: key}, {Body: key}, {AttachedKey: key}, {AttachedHash: key}} {
 		head.Run = run
 		if _, isBound := bodyOf(head, bodies[0], nil, &pairCache{}); isBound {

@@ -5,9 +5,13 @@ import (
 	"bytes"
 	"crypto/ed25519"
 	"encoding/base64"
+	"encoding/binary"
 	"errors"
 
+	"google.golang.org/protobuf/encoding/protowire"
+	"maunium.net/go/mautrix/crypto/goolm/aessha2"
 	"maunium.net/go/mautrix/crypto/goolm/crypto"
+	"maunium.net/go/mautrix/crypto/goolm/megolm"
 	"maunium.net/go/mautrix/crypto/goolm/message"
 	"maunium.net/go/mautrix/crypto/goolm/session"
 	"maunium.net/go/mautrix/crypto/olm"
@@ -67,9 +71,21 @@ func Unwrap(secret, wrap []byte) (plaintext, readerKey []byte, err error) {
 	return plaintext, own.PublicKey, err
 }
 
+// The constants of Megolm's message format, which goolm does not export.
+const (
+	megolmVersion   = 3
+	indexField      = 1
+	ciphertextField = 2
+	macBytes        = 8
+	megolmKeysInfo  = "MEGOLM_KEYS"
+	// The version, two tags and two varints take at most this many bytes.
+	framingBytesMax = 3 + 2*binary.MaxVarintLen32
+)
+
 // Outbound is a Megolm session that encrypts.
 type Outbound struct {
-	session *session.MegolmOutboundSession
+	ratchet *megolm.Ratchet
+	signer  ed25519.PrivateKey
 	// ID is the session's public key.
 	ID []byte
 	// Key decrypts all messages of the session.
@@ -78,25 +94,51 @@ type Outbound struct {
 
 // NewOutbound starts a session.
 func NewOutbound() (*Outbound, error) {
-	outbound, err := session.NewMegolmOutboundSession()
+	public, signer, err := ed25519.GenerateKey(nil)
 	if err != nil {
 		return nil, err
 	}
-	sessionID, idErr := text.DecodeString(string(outbound.ID()))
-	key, keyErr := text.DecodeString(outbound.Key())
-	return &Outbound{outbound, sessionID, key}, errors.Join(idErr, keyErr)
+	ratchet, err := megolm.NewWithRandom(0)
+	if err != nil {
+		return nil, err
+	}
+	shared, err := ratchet.SessionSharingMessage(crypto.Ed25519GenerateFromSeed(signer.Seed()))
+	if err != nil {
+		return nil, err
+	}
+	key, err := text.AppendDecode(nil, shared)
+	return &Outbound{ratchet, signer, public, key}, err
 }
 
 // Index returns the index of the next message.
-func (o *Outbound) Index() uint32 { return uint32(o.session.MessageIndex()) }
+func (o *Outbound) Index() uint32 { return o.ratchet.Counter }
 
 // Encrypt encrypts the next message.
+//
+// It takes the steps of goolm's Encrypt and gives the same bytes, but signs with crypto/ed25519. goolm derives the public
+// key again for each signature, which doubles the time.
 func (o *Outbound) Encrypt(plaintext []byte) ([]byte, error) {
-	sealed, err := o.session.Encrypt(plaintext)
+	cipher, err := aessha2.NewAESSHA2(o.ratchet.Data[:], []byte(megolmKeysInfo))
 	if err != nil {
 		return nil, err
 	}
-	return text.AppendDecode(nil, sealed)
+	ciphertext, err := cipher.Encrypt(plaintext)
+	if err != nil {
+		return nil, err
+	}
+
+	sealed := make([]byte, 0, framingBytesMax+len(ciphertext)+macBytes+ed25519.SignatureSize)
+	sealed = append(sealed, megolmVersion)
+	sealed = protowire.AppendVarint(protowire.AppendTag(sealed, indexField, protowire.VarintType), uint64(o.Index()))
+	sealed = protowire.AppendBytes(protowire.AppendTag(sealed, ciphertextField, protowire.BytesType), ciphertext)
+	mac, err := cipher.MAC(sealed)
+	if err != nil {
+		return nil, err
+	}
+	sealed = append(sealed, mac[:macBytes]...)
+
+	o.ratchet.Advance()
+	return append(sealed, ed25519.Sign(o.signer, sealed)...), nil
 }
 
 // Inbound is a Megolm session that decrypts.

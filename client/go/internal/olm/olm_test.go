@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"golang.org/x/crypto/curve25519"
+	"maunium.net/go/mautrix/crypto/goolm/crypto"
 )
 
 func TestAReaderOfASessionCannotSignForIt(t *testing.T) {
@@ -22,6 +23,20 @@ func TestAReaderOfASessionCannotSignForIt(t *testing.T) {
 	for _, known := range []Verified{{}, Verify(public, forged), Verify(outbound.ID, forged), Verify(outbound.ID, genuine)} {
 		if opened, _, err := inbound.Decrypt(forged, known); err == nil {
 			t.Errorf("found %q, expected an error", opened)
+		}
+	}
+}
+
+func TestEncryptGivesTheBytesOfGoolm(t *testing.T) {
+	outbound, _ := NewOutbound()
+	ratchet := *outbound.ratchet
+	key := crypto.Ed25519GenerateFromSeed(outbound.signer.Seed())
+	// The index and the length both outgrow one byte, and the ratchet steps its next part at 256.
+	for index := range 260 {
+		plaintext := bytes.Repeat([]byte{'x'}, 1+index)
+		expected, _ := ratchet.Encrypt(plaintext, key)
+		if found, err := outbound.Encrypt(plaintext); err != nil || !bytes.Equal(found, expected) {
+			t.Fatalf("message %d: found %x and %v, expected %x", index, found, err, expected)
 		}
 	}
 }

@@ -16,10 +16,8 @@ import (
 const (
 	producerBytes = 8
 	// The nodes remember the answers to this many messages of a producer.
-	flightMax        = 1024
-	requestsMax      = 16
-	batchMax         = 256
-	batchBytesTarget = 256 << 10
+	flightMax   = 1024
+	requestsMax = 16
 	// The nodes remember a producer for this time after its last message, beyond the time for retries.
 	producerKept = time.Hour
 	idleTimeout  = 10 * time.Second
@@ -61,13 +59,20 @@ type exchange struct {
 	answers chan *v1.PublishResponse
 	// err is set before answers is closed.
 	err error
-	// requests holds the number of messages in each unanswered request. Together they are the first `sent` in flight.
-	requests []int
+	// requests holds the unanswered requests. Their messages are the first `sent` in flight.
+	requests []sentRequest
 	sent     int
 	// isDeferred is true if the node may hold back the answer to the newest request.
 	isDeferred bool
 	tag        uint64
 	unguard    func()
+	// isNear is true once the node has answered a request quickly.
+	isNear bool
+}
+
+type sentRequest struct {
+	messages int
+	at       time.Time
 }
 
 func (s *sender) run() {
@@ -245,7 +250,7 @@ func (s *sender) advance(count int) []*Message {
 func (s *sender) fill(x *exchange) error {
 	for s.maySend(x) {
 		if x.sent == len(s.flight) {
-			if err := s.admit(); err != nil || x.sent == len(s.flight) {
+			if err := s.admit(x); err != nil || x.sent == len(s.flight) {
 				return err
 			}
 		}
@@ -282,7 +287,7 @@ func (s *sender) fill(x *exchange) error {
 		if len(x.requests) == 0 {
 			x.unguard = x.Guard()
 		}
-		x.requests = append(x.requests, len(batch))
+		x.requests = append(x.requests, sentRequest{len(batch), time.Now()})
 		x.sent += len(batch)
 		x.Send(request)
 	}
@@ -311,20 +316,8 @@ func (s *sender) mayDefer(x *exchange, batch []*Message) bool {
 	return !s.room.Policy.Persist && keepsSession && !x.IsAvoidable(s.preferred.Load())
 }
 
-// batchLength returns how many of the first messages share a request.
-func batchLength(messages []*Message) int {
-	bytes := 0
-	for i, m := range messages {
-		if i == batchMax || bytes >= batchBytesTarget || m.TTL != messages[0].TTL {
-			return i
-		}
-		bytes += m.size
-	}
-	return len(messages)
-}
-
-// admit encrypts or signs the next batch, and puts it in flight.
-func (s *sender) admit() error {
+// admit encrypts or signs the next batch, and puts it in flight, unless it should wait for more messages or an answer.
+func (s *sender) admit(x *exchange) error {
 	if len(s.flight) == 0 {
 		if s.isEmpty() {
 			s.progressAt = time.Now()
@@ -334,6 +327,9 @@ func (s *sender) admit() error {
 	}
 	s.waiting = append(s.waiting, s.take()...)
 	if len(s.waiting) == 0 || len(s.stale) > 0 {
+		return nil
+	}
+	if x.isNear && s.room.Policy.Persist && !isWorthSending(s.waiting, len(x.requests)) {
 		return nil
 	}
 
@@ -398,7 +394,8 @@ func (s *sender) settle(x *exchange, answer *v1.PublishResponse) error {
 	if len(x.requests) == 0 || answer.Request != x.tag-uint64(len(x.requests))+1 {
 		return fault.New(fault.OutcomeUnknown, "the node has answered another request than the oldest")
 	}
-	left := x.requests[0]
+	left := x.requests[0].messages
+	x.isNear = x.isNear || time.Since(x.requests[0].at) < nearRoundTripMax
 	x.requests = x.requests[1:]
 	if x.unguard(); len(x.requests) > 0 {
 		x.unguard = x.Guard()
