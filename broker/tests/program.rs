@@ -28,7 +28,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 pub fn program(home: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_unibus-node"));
-    command.env("XDG_CONFIG_HOME", home).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.env("XDG_CONFIG_HOME", home).env("XDG_DATA_HOME", home);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
@@ -65,21 +66,20 @@ impl Drop for Dev {
 impl Dev {
     fn start(root: &Path) -> Self {
         let (home, dir) = (root.join("home"), root.join("dev"));
-        let profile = home.join("unibus/profiles/dev.json");
-        fs::remove_file(&profile).ok();
         let log = root.join("dev.log");
         let errors = fs::File::create(&log).expect("a log");
         let process = program(&home)
             .args(["dev", "--shards", "2", "--dir"])
             .arg(&dir)
-            .stdout(Stdio::null())
+            .stdout(errors.try_clone().expect("a log"))
             .stderr(errors)
             .spawn();
         let mut dev = Self { process: process.expect("started"), home, dir };
-        until("the profile is written once all nodes are ready", || {
+        until("the cluster is ready", || {
             let ended = dev.process.try_wait().expect("a child");
-            assert_eq!(ended, None, "dev ended: {}", fs::read_to_string(&log).unwrap_or_default());
-            profile.exists().then_some(())
+            let said = fs::read_to_string(&log).unwrap_or_default();
+            assert_eq!(ended, None, "dev ended: {said}");
+            said.contains("ready after").then_some(())
         });
         dev
     }
@@ -216,7 +216,8 @@ fn an_admin_is_added_through_the_local_socket_of_a_node() {
         assert!(added.status.success(), "{added:?}");
         let said = String::from_utf8_lossy(&added.stdout);
         assert!(said.contains(words) && said.contains(&alice.public_card().fingerprint()), "{said}");
-        assert!(String::from_utf8_lossy(&added.stderr).contains("unibusctl profile add alice"), "{added:?}");
+        let steps = String::from_utf8_lossy(&added.stderr);
+        assert!(steps.contains("unibusctl profile add alice") && steps.contains("trust init --user alice"), "{steps}");
     }
     fs::write(&key, "no card").expect("written");
     assert!(failure(&add("n1")).contains("unibusctl identity new"));

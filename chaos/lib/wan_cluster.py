@@ -130,7 +130,7 @@ class Cluster:
         self.nodes[node] = self.start(node, f"unibus-node run --config plan/{node}/node.toml")
 
     def form(self) -> None:
-        """Plans and starts the nodes; alice becomes the admin, and bob a member."""
+        """Plans and starts the nodes; alice becomes the admin and creates the root, and bob becomes a member."""
         addresses = {node: self.network.hosts[node].address for node in NODES}
         tables = [f'[[node]]\nname = "{node}"\nhost = "{addresses[node]}"\ndata_dir = "data"\n' for node in NODES]
         (self.folder / "cluster.toml").write_text("\n".join(tables))
@@ -144,6 +144,7 @@ class Cluster:
             self.ctl(f"identity new {user}", user)
             self.ctl(f"profile add {user} --identity {user}.identity --ca plan/n1/client-ca.crt {seeds}", user)
         self.start("n1", "unibus-node admin add --config plan/n1/node.toml --key alice.pub").finish()
+        self.ctl("trust init --yes")
         self.ctl("user add bob --key bob.pub")
         self.ctl("whoami", "bob")
 

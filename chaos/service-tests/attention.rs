@@ -170,6 +170,6 @@ fn certificates_and_backups_grow_old() {
         assert_eq!(items[2].problem, "the last complete backup is 3 days old");
 
         service.set_development();
-        assert_eq!(listed(&service, &Caller::Local).await, "certificate n1, authority");
+        assert_eq!(listed(&service, &Caller::Local).await, "certificate n1, authority, no-root");
     });
 }

@@ -12,7 +12,7 @@ use unibus_broker_core::cluster::plan::{Plan, PlanNode};
 use unibus_broker_core::node::{Node, NodeConfig};
 use unibus_broker_core::service::{Caller, Failure, Service, Subscription};
 use unibus_host::files::Identity;
-use unibus_proto::feature::CLIENT_LEVEL;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ClusterId, GroupId, NodeId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
@@ -194,7 +194,7 @@ pub fn claims(service: &TestService, identity: &Identity) -> TokenClaims {
         issued_ms: challenge.now_ms,
         expires_ms: challenge.now_ms + challenge.token_lifetime_ms_max,
         node_id: challenge.node_id,
-        client_level: CLIENT_LEVEL,
+        client_level: FEATURE_LEVEL,
     }
 }
 
@@ -276,7 +276,7 @@ impl User {
             ..self.event(RosterOp::Create)
         };
         let (event, actor) = self.sign(&create);
-        CreateRoomRequest { event, actor }
+        CreateRoomRequest { event, actor, spare_admin: None }
     }
 
     pub async fn create(&self, subject: &str) -> Room {

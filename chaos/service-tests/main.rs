@@ -31,6 +31,7 @@ mod rooms;
 mod settings;
 mod simulation;
 mod space;
+mod spare_admin;
 mod state;
 mod subscribe;
 mod verify;

@@ -10,9 +10,9 @@ use unibus_proto::v1::*;
 use crate::cluster::{CLUSTER, Cluster, User, by_subject, claims, sign_in_with_list, unique};
 use crate::simulation::simulate;
 
-/// Signs the user's device in again without stating a level. Also returns the level for which the sign-in tells it to encrypt.
-async fn as_older_client(user: &User) -> (User, u32) {
-    let claims = TokenClaims { client_level: 0, ..claims(&user.service, &user.identity) };
+/// Signs the user's device in again with this level. Also returns the level for which the sign-in tells it to encrypt.
+pub async fn as_client_of_level(user: &User, client_level: u32) -> (User, u32) {
+    let claims = TokenClaims { client_level, ..claims(&user.service, &user.identity) };
     let signed_in = user.service.sign_in(sign_in_with_list(&user.identity, &claims)).await.unwrap();
     let mut older = user.clone();
     older.caller = user.service.authenticate(&signed_in.token.unwrap().encode_to_vec()).await.unwrap();
@@ -24,7 +24,12 @@ async fn create_encrypted(user: &User, subject: &str) -> Room {
     let create: RosterEvent =
         user.create_request_for(subject, policy, None).event.unwrap().decode_unverified().unwrap();
     let (event, actor) = user.sign(&RosterEvent { keyrings: Some(true), ..create });
-    user.service.create_room(&user.caller, CreateRoomRequest { event, actor }).await.unwrap().room.unwrap()
+    user.service
+        .create_room(&user.caller, CreateRoomRequest { event, actor, spare_admin: None })
+        .await
+        .unwrap()
+        .room
+        .unwrap()
 }
 
 async fn put_keyring(user: &User, room: &Room, client_level: u32) -> Bytes {
@@ -69,7 +74,7 @@ fn an_older_reader_is_told_to_upgrade_and_keeps_all_else() {
         let sealed = create_encrypted(&alice, "sealed").await;
         let plain = alice.create("plain").await;
         let earlier = put_keyring(&alice, &sealed, 0).await;
-        let (older, level) = as_older_client(&alice).await;
+        let (older, level) = as_client_of_level(&alice, 0).await;
         assert_eq!(level, CLIENT_LEVEL);
 
         let later = put_keyring(&alice, &sealed, CLIENT_LEVEL).await;

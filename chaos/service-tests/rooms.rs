@@ -79,11 +79,12 @@ fn an_interrupted_creation_is_finished_by_the_reconciler() {
     simulate(async {
         let cluster = Cluster::start(1).await;
         let alice = cluster.user("alice", 1).await;
-        let CreateRoomRequest { event, actor } = alice.create_request("ops.half");
+        let CreateRoomRequest { event, actor, .. } = alice.create_request("ops.half");
         let room: RosterEvent = event.as_ref().unwrap().decode_unverified().unwrap();
         let room = id_of(&Room { room_id: room.room_id, ..Room::default() });
         let shards = alice.service.shards().clone();
-        let reserve = unibus_proto::log::RoomReserve { event, actor, shard: shards.place_room(room).0 };
+        let reserve =
+            unibus_proto::log::RoomReserve { event, actor, shard: shards.place_room(room).0, spare_admin: None };
         let command = unibus_proto::log::proposal::Command::RoomReserve(reserve);
         shards.propose(unibus_proto::id::GroupId::META, command).await.unwrap();
         eventually("the room becomes active", || {
@@ -100,8 +101,8 @@ fn a_room_that_is_said_to_exist_is_found_although_its_creation_was_interrupted()
     simulate(async {
         let cluster = Cluster::start(1).await;
         let alice = cluster.user("alice", 1).await;
-        let CreateRoomRequest { event, actor } = alice.create_request("ops.half");
-        let reserve = unibus_proto::log::RoomReserve { event, actor, shard: 1 };
+        let CreateRoomRequest { event, actor, .. } = alice.create_request("ops.half");
+        let reserve = unibus_proto::log::RoomReserve { event, actor, shard: 1, spare_admin: None };
         let command = unibus_proto::log::proposal::Command::RoomReserve(reserve);
         alice.service.shards().propose(unibus_proto::id::GroupId::META, command).await.unwrap();
 

@@ -60,7 +60,7 @@ fn p8_keys_are_taken_once_while_their_leaders_die() {
 #[test]
 fn p7_nodes_that_lie_to_a_member_are_found_out() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "lying-nodes"]);
-    assert!(passed && output.contains("lie-found-out 25"), "{output}");
+    assert!(passed && output.contains("lie-found-out 26"), "{output}");
     assert!(output.contains("state-lie-refused 66"), "{output}");
 }
 
@@ -75,7 +75,7 @@ fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
 #[test]
 fn p20_p21_lies_about_signed_rooms_and_invitations_are_found_out() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "signature-lies"]);
-    assert!(passed && output.contains("signature-lie-found-out 11"), "{output}");
+    assert!(passed && output.contains("signature-lie-found-out 12"), "{output}");
 }
 
 #[test]

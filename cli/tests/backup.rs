@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::dev::{Dev, Home, SHARDS, until};
+use crate::rotation::pin_rooms_in;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
 use unibus_host::backup::BackupDir;
@@ -44,9 +45,13 @@ fn has_everything(kept: &Path) {
     assert_eq!(dev.read("c.short"), numbers(91, 100), "what retention had left");
     assert_eq!(dev.ok("unibusctl consume c.plain jobs --count 1 --raw"), "41\n", "the consumer goes on");
     assert_eq!(dev.ok("unibusctl room list | cut -f1"), "c.plain\nc.secret\nc.short\n", "the removed room stays away");
-    assert_eq!(dev.ok("unibusctl user list | cut -f1-3"), "admin\tadmin\tactive\nbob\tmember\tactive\n");
+    let users = "admin\tadmin\tactive\nbob\tmember\tactive\nrecovery\tadmin\tactive\n";
+    assert_eq!(dev.ok("unibusctl user list | cut -f1-3"), users);
     assert_eq!(dev.ok("unibusctl grant list bob"), "bob\tpublish\tagent.bob.*\n");
-    assert_eq!(dev.ok("unibusctl room member list c.plain | cut -f1,2"), "admin\tadmin\nbob\treader\n");
+    assert_eq!(
+        dev.ok("unibusctl room member list c.plain | cut -f1,2"),
+        "admin\tadmin\nbob\treader\nrecovery\tadmin\n"
+    );
     dev.ok("unibusctl pub c.secret 31 && unibusctl verify");
     assert_eq!(dev.read("c.secret"), numbers(1, 30) + "31");
     a_pipe_carries_a_whole_backup(&dev);
@@ -193,7 +198,7 @@ fn backups_of_earlier_releases_are_restored() {
 fn home_with_backups_only() -> Home {
     let dev = Dev::single();
     dev.ok("unibusctl room create open --plaintext && seq 1 20000 | unibusctl pub open --lines");
-    dev.ok("unibusctl trust init --yes && unibusctl room create team && unibusctl service new web --room team");
+    dev.ok("unibusctl room create team && unibusctl service new web --room team");
     dev.ok("unibusctl identity new bob --out . && unibusctl user add bob --key bob.pub");
     dev.ok("unibusctl room member add team bob && unibusctl kv put team HOST old");
     dev.ok("seq 1 30 | unibusctl pub team --lines");
@@ -388,14 +393,14 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
 }
 
-/// Returns a cluster that has lost the removal of `gone` from the room `team`. The admin's device, the bundle of the
-/// service `notes` and the file `my.trust` have seen that removal. The service `other` is in no room.
+/// Returns a cluster that has lost the removal of `gone` from the room `team`. The admin's device has seen that
+/// removal, and the bundle of the service `notes` pins it as in 0.4.0. The service `other` is in no room.
 fn with_lost_removal() -> Dev {
     let lost = Dev::single();
     lost.ok("unibusctl room create team && unibusctl service new gone --room team && unibusctl service new other");
     lost.ok("unibusctl service new notes --room team --keeper notes.keeper && unibusctl backup create saved");
-    lost.ok("unibusctl room member remove team gone --yes && unibusctl service refresh notes.credentials");
-    lost.ok("unibusctl trust export --out my.trust");
+    lost.ok("unibusctl room member remove team gone --yes");
+    pin_rooms_in(&lost, "notes.credentials");
     restore_at_another_port(lost)
 }
 
@@ -416,8 +421,7 @@ fn every_command_in_a_room_warns_of_a_lost_removal_until_it_is_repeated() {
     let dev = with_lost_removal();
     let commands = [
         "unibusctl pub team new",
-        "unibusctl service refresh --forget-pins notes.credentials",
-        "unibusctl trust export",
+        "unibusctl room member list team",
         "unibusctl service new other --room team",
         "unibusctl service new fresh$n --room team --keeper $n.keeper",
         "unibusctl user invite dave$n --room team",
@@ -452,18 +456,38 @@ fn pins_that_are_the_only_record_of_a_removal_are_not_discarded_in_silence() {
     let as_service = format!("UNIBUS_NODES={} UNIBUS_CREDENTIALS_FILE=notes.credentials unibusctl", node.trim());
     let said = dev.fails(&format!("{as_service} pub team secret"), &[1]);
     assert!(said.contains("have removed again any members"), "{said}");
-    let refresh = format!("{unaware} service refresh --forget-pins notes.credentials");
-    let export = format!("{unaware} trust export --out my.trust");
+    let refresh = format!("{unaware} service refresh notes.credentials");
 
-    for command in [&format!("{as_service} trust export --forget-pins"), &refresh, &export] {
-        let said = dev.fails(command, &[0]);
-        let warning = said.lines().find(|line| line.contains("[HISTORY_CUT] team: the discarded pins"));
-        assert!(warning.is_some_and(|it| it.contains("can read: admin, gone, notes")), "{command}: {said}");
-    }
+    let said = dev.fails(&refresh, &[0]);
 
-    for command in [&refresh, &export] {
-        assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
+    let warning = said.lines().find(|line| line.contains("[HISTORY_CUT] team: the discarded pins"));
+    assert!(warning.is_some_and(|it| it.contains("can read: admin, gone, notes")), "{said}");
+    assert!(!dev.fails(&refresh, &[0]).contains("HISTORY_CUT"));
+    dev.ok(&format!("{as_service} pub team public"));
+}
+
+#[test]
+fn an_extract_readmits_nobody_whose_removal_only_this_device_knows() {
+    let dev = with_lost_removal();
+    dev.ok("unibusctl room remove team --yes");
+
+    for room in ["copy", "team"] {
+        let said = dev.fails(&format!("unibusctl backup extract saved team --as {room} --with-members"), &[0]);
+
+        assert!(said.contains("stay removed: gone"), "{said}");
+        assert_eq!(dev.ok(&format!("unibusctl room member list {room} | cut -f1")), "admin\nnotes\nrecovery\n");
     }
+}
+
+#[test]
+fn an_extract_keeps_a_member_who_was_removed_and_added_again() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new notes --new-room team && unibusctl backup create saved");
+    dev.ok("unibusctl room member remove team notes --yes && unibusctl room member add team notes");
+
+    dev.ok("unibusctl room remove team --yes && unibusctl backup extract saved team --as team");
+
+    assert_eq!(dev.ok("unibusctl room member list team | cut -f1"), "admin\nnotes\nrecovery\n");
 }
 
 #[test]
@@ -486,11 +510,10 @@ fn a_device_whose_revocation_is_lost_gets_no_keys_from_its_revoker_and_is_named(
     let dev = restore_at_another_port(lost);
     let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
     dev.ok(&format!("unibusctl profile add laptop --identity laptop.identity --ca dev/n1/client-ca.crt --node {node}"));
-    let commands =
-        ["unibusctl pub team secret", "unibusctl trust show team", "unibusctl service new notes$n --room team"];
+    let commands = ["unibusctl pub team secret", "unibusctl trust show team"];
 
     for command in commands {
-        let said = dev.fails(&format!("n=1; {command}"), &[0]);
+        let said = dev.fails(command, &[0]);
         assert_eq!(said.matches(&remedy).count(), 1, "{command}: {said}");
     }
 
@@ -498,7 +521,7 @@ fn a_device_whose_revocation_is_lost_gets_no_keys_from_its_revoker_and_is_named(
     assert!(read.contains("has not given this device the key") && !read.contains("secret"), "{read}");
     dev.ok(&format!("{remedy} --yes"));
     for command in commands {
-        assert!(!dev.fails(&format!("n=2; {command}"), &[0]).contains("HISTORY_CUT"), "{command}");
+        assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
     }
 }
 
@@ -713,40 +736,36 @@ fn each_member_of_a_restored_room_reads_what_they_read_before() {
 
 #[test]
 fn a_whole_room_comes_back_for_a_service_that_pins_it() {
-    for has_root in [false, true] {
-        let dev = Dev::single();
-        if has_root {
-            dev.ok("unibusctl trust init --yes");
-        }
-        let web = |command: &str| dev.ok(&format!("UNIBUS_CREDENTIALS_FILE=web.credentials unibusctl {command}"));
-        dev.ok("unibusctl room create shop.jobs && unibusctl service new web --room shop.jobs");
-        web("consumer put 'shop.>' charge --deliveries-max 1");
-        web("kv put shop.jobs HOST db1");
-        web("pub shop.jobs later --in 5h");
-        dev.ok("unibusctl pub shop.jobs 0 --ttl 1h && seq 3 | unibusctl pub shop.jobs --lines");
-        web("consume shop.jobs charge --until-empty -- grep -qv 2 || true");
-        dev.ok("unibusctl pub shop.jobs 4 && unibusctl backup create saved");
-        let due = "unibusctl schedule list shop.jobs --json | grep -o '\"next\":\"[^\"]*'";
-        let members = "unibusctl room member list shop.jobs | cut -f1,2";
-        let before = [due, members].map(|command| dev.ok(command));
-        let extract = "unibusctl backup extract saved shop.jobs --as shop.jobs --with-members";
-        assert!(dev.fails(extract, &[1]).contains("found the original room"));
-        dev.ok("unibusctl room remove shop.jobs --yes");
+    let dev = Dev::single();
+    let web = |command: &str| dev.ok(&format!("UNIBUS_CREDENTIALS_FILE=web.credentials unibusctl {command}"));
+    dev.ok("unibusctl room create shop.jobs && unibusctl service new web --room shop.jobs");
+    pin_rooms_in(&dev, "web.credentials");
+    web("consumer put 'shop.>' charge --deliveries-max 1");
+    web("kv put shop.jobs HOST db1");
+    web("pub shop.jobs later --in 5h");
+    dev.ok("unibusctl pub shop.jobs 0 --ttl 1h && seq 3 | unibusctl pub shop.jobs --lines");
+    web("consume shop.jobs charge --until-empty -- grep -qv 2 || true");
+    dev.ok("unibusctl pub shop.jobs 4 && unibusctl backup create saved");
+    let due = "unibusctl schedule list shop.jobs --json | grep -o '\"next\":\"[^\"]*'";
+    let members = "unibusctl room member list shop.jobs | cut -f1,2";
+    let before = [due, members].map(|command| dev.ok(command));
+    let extract = "unibusctl backup extract saved shop.jobs --as shop.jobs --with-members";
+    assert!(dev.fails(extract, &[1]).contains("found the original room"));
+    dev.ok("unibusctl room remove shop.jobs --yes");
 
-        let said = dev.fails(extract, &[3]);
+    let said = dev.fails(extract, &[3]);
 
-        assert!(said.contains("left out 1 author of a schedule"), "{said}");
-        assert!(said.contains("1 key, 1 schedule and 1 consumer restored now"), "{said}");
-        assert_eq!([due, members].map(|command| dev.ok(command)), before);
-        assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db1\n");
-        assert_eq!(web("consume 'shop.>' charge --until-empty --lines; test $? = 3"), "4\n");
+    assert!(said.contains("left out 1 author of a schedule"), "{said}");
+    assert!(said.contains("1 key, 1 schedule and 1 consumer restored now"), "{said}");
+    assert_eq!([due, members].map(|command| dev.ok(command)), before);
+    assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db1\n");
+    assert_eq!(web("consume 'shop.>' charge --until-empty --lines; test $? = 3"), "4\n");
 
-        web("kv put shop.jobs HOST db2");
-        assert!(dev.fails(extract, &[3]).contains("an earlier run has completed shop.jobs"));
-        assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db2\n");
-        web("consumer retry shop.jobs charge");
-        assert_eq!(web("consume 'shop.>' charge --until-empty --lines"), "2\n", "the dead letter, and nothing else");
-    }
+    web("kv put shop.jobs HOST db2");
+    assert!(dev.fails(extract, &[3]).contains("an earlier run has completed shop.jobs"));
+    assert_eq!(web("kv run shop.jobs -- printenv HOST"), "db2\n");
+    web("consumer retry shop.jobs charge");
+    assert_eq!(web("consume 'shop.>' charge --until-empty --lines"), "2\n", "the dead letter, and nothing else");
 }
 
 #[test]
@@ -805,7 +824,7 @@ fn repeating_a_completed_extract_undoes_no_removal() {
     assert!(dev.fails(extract, &[0]).contains("stays deleted"));
 
     assert_eq!(dev.ok("unibusctl kv list copy && unibusctl consumer list copy"), "");
-    assert_eq!(dev.ok("unibusctl room member list copy | cut -f1"), "admin\n");
+    assert_eq!(dev.ok("unibusctl room member list copy | cut -f1"), "admin\nrecovery\n");
 }
 
 #[test]

@@ -4,13 +4,12 @@ use serde_json::Value;
 
 use crate::console::http::Console;
 use crate::node::Node;
-use crate::trust::{node_with, refused};
+use crate::trust::{add_uncertified, node_with, refused};
 
-/// A cluster with a root, in which ann and bob are certified people.
-fn rooted() -> Node {
+/// A cluster in which ann and bob are certified people.
+fn with_people() -> Node {
     let node = node_with(&["ann", "bob"]);
-    node.ok("profile use dev && u trust init --yes");
-    node.ok("trust root >root && for user in ann bob; do u --profile $user trust root $(head -n 1 root) || exit; done");
+    node.ok("profile use dev");
     node
 }
 
@@ -52,7 +51,7 @@ const BILLING: &str = "UNIBUS_CREDENTIALS_FILE=billing.credentials u";
 
 #[test]
 fn every_key_that_opens_a_room_is_shown() {
-    let node = rooted();
+    let node = with_people();
     node.ok("room create team --share-history && u room member add team ann && u room member add team bob");
     node.ok(
         "service new billing --room team --keeper billing.keeper && u user invite erin --room team --new-clients-only",
@@ -74,7 +73,7 @@ fn every_key_that_opens_a_room_is_shown() {
 
 #[test]
 fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
-    let node = rooted();
+    let node = with_people();
     node.ok("user role ann admin --yes && u --profile ann service new billing");
     let create = |room: &str| {
         node.ok(&format!("--profile ann room create {room} && u --profile ann room member add {room} billing"));
@@ -101,7 +100,7 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
 
 #[test]
 fn yes_vouches_for_nothing_that_a_stolen_key_has_signed() {
-    let node = rooted();
+    let node = with_people();
     node.ok(
         "user role bob admin --yes && u identity new eve && u --profile bob user add eve --key eve.pub --role admin",
     );
@@ -120,7 +119,7 @@ fn yes_vouches_for_nothing_that_a_stolen_key_has_signed() {
 
 #[test]
 fn a_revocation_by_apply_certifies_nothing_without_consent() {
-    let node = rooted();
+    let node = with_people();
     node.ok("user role ann admin --yes && u --profile ann service new intruder");
     node.ok("export | sed '/^.users.ann.$/a revoked = true' >org.toml");
 
@@ -134,7 +133,7 @@ fn a_revocation_by_apply_certifies_nothing_without_consent() {
 
 #[test]
 fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
-    let node = rooted();
+    let node = with_people();
     node.ok("--profile ann room create minutes --forward-secret && u --profile ann key backup create >recovery.key");
     let laptop = node.ok("--profile ann device add --out laptop.identity");
     notes(
@@ -163,32 +162,23 @@ fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
 }
 
 #[test]
-fn a_person_is_warned_of_an_uncertified_creator_or_refuses_the_room() {
-    let node = rooted();
-    // An admin without the root adds a user who has no certificate.
-    node.ok("user role ann admin --yes && rm ann.root && u --profile ann service new stranger");
-    let stranger = "UNIBUS_CREDENTIALS_FILE=stranger.credentials u";
-    notes(
-        &node,
-        &format!(
-            "for room in one two; do {stranger} room create $room && {stranger} room member add $room bob || exit; done"
-        ),
-    );
+fn a_person_refuses_the_room_of_an_uncertified_creator() {
+    let node = with_people();
+    add_uncertified(&node, "stranger", "member");
+    node.ok("--profile stranger room create cards && u --profile stranger room member add cards bob");
 
-    assert!(notes(&node, "u --profile bob pub one hello").contains("USER_UNCERTIFIED"));
-    node.ok("--profile bob trust root --certified-only");
-    refused(&node, "--profile bob pub two hello", "may have invented the room");
-    assert!(!notes(&node, "u --profile bob pub one again").contains("USER_UNCERTIFIED"));
+    refused(&node, "--profile bob pub cards 4111", "may have invented the room");
+    assert_eq!(node.ok("--profile stranger sub cards --from earliest --until-end --raw"), "");
 
-    notes(&node, "UNIBUS_CREDENTIALS_FILE=recovery.credentials u trust init --yes");
-    node.ok("--profile bob pub two hello");
+    notes(&node, "UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u trust init --yes");
+    node.ok("--profile bob pub cards hello");
 }
 
 #[test]
 fn yes_carries_no_user_of_a_stolen_root_over_to_its_successor() {
-    let node = rooted();
+    let node = with_people();
     node.ok(
-        "identity new eve && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user add eve --key eve.pub --role admin",
+        "identity new eve && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user add eve --key eve.pub --role admin",
     );
 
     assert!(left_undone(&node, "u trust init --replace --yes").contains("trust init --user eve"));
@@ -198,7 +188,7 @@ fn yes_carries_no_user_of_a_stolen_root_over_to_its_successor() {
 
 #[test]
 fn a_new_root_takes_the_place_of_the_replaced_one_in_a_services_room() {
-    let node = rooted();
+    let node = with_people();
     node.ok("service new billing --creates 'billing.>'");
     notes(&node, &format!("{BILLING} room create billing.cards"));
     node.ok("trust init --replace --yes && u service refresh billing.credentials");

@@ -42,6 +42,7 @@ impl Hosts {
     fn add_admin(&self) {
         self.ok("unibusctl identity new ann && unibus-node admin add --config plan/n1/node.toml --key ann.pub");
         self.add_profile();
+        self.ok("unibusctl trust init --yes");
     }
 
     /// Writes a profile with the client addresses in the plan.

@@ -103,7 +103,7 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     guest.file("token", &site.ok("unibusctl user invite bob --room jobs.in"));
     guest.ok("unibusctl join <token");
     for home in [&site.home, &guest] {
-        assert_eq!(home.ok("find . -name '*.certified-only' | wc -l"), "1\n");
+        assert_eq!(home.ok("find . -name '*.root' -exec cat {} +"), site.ok("unibusctl trust root"));
     }
 
     let state = "cat hosts/*/pid hosts/*/etc/unibus/nodes.bundle | sha256sum";

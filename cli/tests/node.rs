@@ -9,7 +9,7 @@ pub use crate::dev::PATIENCE;
 use crate::dev::{self, Dev};
 
 /// A cluster of one node, with alice as its admin and the only profile.
-pub struct Node(Dev);
+pub struct Node(pub Dev);
 
 impl Node {
     pub fn start() -> Self {

@@ -27,11 +27,14 @@ fn a_cluster_becomes_what_a_file_says() {
     dev.ok("unibusctl identity new bob && unibusctl user add bob --key bob.pub && unibusctl export > users.toml");
     dev.file("wanted.toml", WANTED);
     let plan = dev.ok("unibusctl apply wanted.toml --dry-run");
-    assert_eq!(plan.lines().count(), 6, "{plan}");
+    assert_eq!(plan.lines().count(), 8, "{plan}");
     assert_eq!(dev.ok("unibusctl room list"), "", "a plan changes nothing");
     assert_eq!(dev.ok("unibusctl apply wanted.toml"), plan);
     assert_eq!(dev.ok("unibusctl apply wanted.toml"), "", "the second time there is nothing to do");
-    assert_eq!(dev.ok("unibusctl room member list ops.log | cut -f1,2"), "admin\tadmin\nbob\treader\n");
+    assert_eq!(
+        dev.ok("unibusctl room member list ops.log | cut -f1,2"),
+        "admin\tadmin\nbob\treader\nrecovery\tadmin\n"
+    );
     assert_eq!(dev.ok("unibusctl consumer list ops.log | cut -f1,2"), "workers\t0\n");
 
     dev.ok("unibusctl export > all.toml");
@@ -189,7 +192,7 @@ fn a_plan_holds_only_for_the_changes_and_objects_of_its_dry_run() {
     }
     let flags = plan();
     node.ok("pub doomed more && u pub kept more");
-    assert_eq!(apply(&node, file, &flags).out.lines().count(), 4);
+    assert_eq!(apply(&node, file, &flags).out.lines().count(), 5);
 }
 
 #[test]
@@ -198,8 +201,10 @@ fn consumers_over_filters_survive_a_round_trip() {
     let made = rehearse_and_apply(&node, FILTERS, "");
     assert_eq!(
         made.out,
-        "+ consumer w over jobs.>\n+ consumer w over jobs.*.eu\n+ room jobs.plain\n+ room jobs.slow\n\
-         ~ consumer w of room jobs.slow\n+ room jobs.web.eu\n",
+        "+ consumer w over jobs.>\n+ consumer w over jobs.*.eu\n\
+         + room jobs.plain\n+ member recovery of room jobs.plain: admin\n\
+         + room jobs.slow\n+ member recovery of room jobs.slow: admin\n~ consumer w of room jobs.slow\n\
+         + room jobs.web.eu\n+ member recovery of room jobs.web.eu: admin\n",
         "{made:?}"
     );
     let export = |node: &Node| node.ok("export | sed '/^.users/,/^$/d'");
@@ -269,7 +274,7 @@ fn the_dry_run_and_the_real_run_agree() {
     node.ok("room create plain --plaintext");
     node.ok("room create live --ephemeral");
     node.ok("consumer put plain w --key host");
-    node.ok("room create bobs --plaintext");
+    node.ok("room create bobs --plaintext --private");
     node.ok("room member add bobs bob --role admin");
     node.ok("room member role bobs alice member");
     node.ok("grant remove @admin create '>'");
@@ -319,7 +324,6 @@ fn a_field_without_effect_is_named_and_an_unmet_one_is_no_success() {
         ("rooms.ops.consumers.w.key = ''", "consumer w of room ops: `key`"),
         ("consumers.'jobs.>'.w.retry = 'none'", "consumer w over jobs.>: `retry = \"none\"`"),
         ("consumers.'jobs.>'.w.from_earliest = false", "consumer w over jobs.>: `from_earliest`"),
-        ("rooms.ops.private = true", "room ops: `private`"),
         ("rooms.own.private = false", "room own: `private`"),
         (&format!("[users.gone]\n{key}revoked = true"), "user gone: the table"),
         (&format!("[users.bob]\n{key}revoked = true\nrole = 'admin'"), "user bob: `role`"),
@@ -328,7 +332,13 @@ fn a_field_without_effect_is_named_and_an_unmet_one_is_no_success() {
         let (code, label) = if field.starts_with("user") { (0, "[SETTING_IGNORED]") } else { (3, "cannot:") };
         assert!(said.code == Some(code) && said.err.contains(&format!("{label} {field} has no effect")), "{said:?}");
     }
+    let said = apply(&node, "rooms.ops.private = true", "");
+    assert!(said.code == Some(3) && said.err.contains("unibusctl room member remove ops recovery"), "{said:?}");
     assert_eq!(node.ok("export"), before);
+
+    node.ok("room member remove ops recovery --yes");
+    let said = apply(&node, "rooms.ops.private = true", "");
+    assert!(said.code == Some(3) && said.err.contains("cannot: room ops: `private` has no effect"), "{said:?}");
 }
 
 #[test]
@@ -351,7 +361,7 @@ fn the_file_is_read_however_it_was_saved() {
     let text = "[rooms.\"ops.log\"]\nretain_age = \"7d\"\n";
     for (form, bytes) in forms::of_ascii(text) {
         let said = apply(&node, bytes, "--dry-run");
-        assert_eq!(said.out, "+ room ops.log\n", "{form}: {}", said.err);
+        assert_eq!(said.out, "+ room ops.log\n+ member recovery of room ops.log: admin\n", "{form}: {}", said.err);
     }
 
     for (pasted, character) in [("retain_age\u{a0}= \"7d\"", "U+00A0"), ("retain_age = “7d”", "U+201C")] {

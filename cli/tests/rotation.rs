@@ -1,5 +1,8 @@
 //! `service rotate` and `service refresh` against real nodes.
 
+use std::fs;
+
+use serde_json::Value;
 use unibus_client::keeper_identity;
 use unibus_host::files::CredentialBundle;
 
@@ -12,6 +15,30 @@ fn with(bundle: &str, line: &str) -> String {
 
 fn bundle(dev: &Dev, name: &str) -> CredentialBundle {
     CredentialBundle::load(&dev.path().join(format!("{name}.credentials"))).unwrap()
+}
+
+/// Makes a bundle or a keeper pin the admin's rooms, as those of 0.4.0 do.
+pub fn pin_rooms_in(dev: &Dev, file: &str) {
+    dev.ok("rm -f pinning.* && unibusctl device add --out pinning.identity");
+    let mut trust: Value = serde_json::from_slice(&fs::read(dev.path().join("pinning.trust")).unwrap()).unwrap();
+    trust.as_object_mut().unwrap().remove("users");
+
+    let path = dev.path().join(file);
+    let mut bundle = CredentialBundle::load(&path).unwrap();
+    bundle.trust = Some(trust.to_string());
+    bundle.replace(&path).unwrap();
+}
+
+fn pinned_subjects(dev: &Dev, file: &str) -> Vec<String> {
+    let trust = CredentialBundle::load(&dev.path().join(file)).unwrap().trust.unwrap();
+    let trust: Value = serde_json::from_str(&trust).unwrap();
+    trust["rooms"].as_array().unwrap().iter().map(|room| room["subject"].as_str().unwrap().into()).collect()
+}
+
+/// Has the service `maker` create a room, and make the admin an admin of it.
+fn create_as_maker(dev: &Dev, room: &str) {
+    dev.ok(&with("maker", &format!("room create {room}")));
+    dev.ok(&with("maker", &format!("room member add {room} admin --role admin")));
 }
 
 /// Gives `billing` a finished job, a waiting job, a message id, a value and a schedule, and copies its bundle to `old`.
@@ -66,7 +93,7 @@ fn both_bundles_work_until_the_rotation_is_finished() {
 #[test]
 fn a_leaked_bundle_ends_at_once_and_its_schedules_need_confirmation() {
     let dev = Dev::single();
-    dev.ok("unibusctl trust init --yes && unibusctl room create jobs");
+    dev.ok("unibusctl room create jobs");
     dev.ok("unibusctl service new billing --room jobs:admin --keeper billing.keeper && unibusctl service new spy");
     begin_work(&dev);
     dev.ok(&with("old", "room member add jobs spy"));
@@ -101,7 +128,7 @@ fn a_service_without_a_keeper_gets_one() {
 #[test]
 fn a_rotation_that_was_interrupted_after_the_new_key_is_completed() {
     let dev = Dev::single();
-    dev.ok("unibusctl trust init --yes && unibusctl room create jobs && unibusctl service new billing --room jobs");
+    dev.ok("unibusctl room create jobs && unibusctl service new billing --room jobs");
     begin_work(&dev);
 
     let mut keeper = bundle(&dev, "billing");
@@ -119,18 +146,21 @@ fn a_rotation_that_was_interrupted_after_the_new_key_is_completed() {
 fn a_room_whose_only_admin_is_the_service_survives_a_new_key() {
     let dev = Dev::single();
     dev.ok("unibusctl service new billing");
-    dev.ok(&with("billing", "room create jobs"));
+    dev.ok(&with("billing", "room create jobs --private"));
+    dev.ok(&with("billing", "room create with-spare-admin"));
+    dev.ok(&with("billing", "kv put with-spare-admin limit 20"));
     begin_work(&dev);
 
     assert!(dev.fails("rm billing.credentials; unibusctl service rotate billing --yes", &[1]).contains("only admin"));
     dev.ok("cp old.credentials billing.credentials && unibusctl service rotate billing --yes");
     assert_work_goes_on(&dev);
+    assert_eq!(dev.ok(&with("billing", "kv get with-spare-admin limit")), "20");
 }
 
 #[test]
 fn an_agent_keeps_its_profile_and_its_tasks() {
     let dev = Dev::single();
-    dev.ok("unibusctl trust init --yes && unibusctl agent new scout && unibusctl pub agent.scout.in task");
+    dev.ok("unibusctl agent new scout && unibusctl pub agent.scout.in task");
     dev.ok("cp scout.identity before && unibusctl service rotate scout --yes && ! cmp before scout.identity");
     dev.ok("unibusctl service rotate scout && unibusctl service rotate scout --finish && unibusctl agent new scout");
 
@@ -144,42 +174,116 @@ fn a_refresh_renews_everything_but_the_secret() {
     dev.ok("unibusctl service new web && unibusctl service new api");
     let before = bundle(&dev, "web");
     let mut outdated = before.clone();
+    outdated.identity = outdated.identity.with_root(None);
     outdated.nodes = vec!["gone.invalid:7400".into()];
     outdated.ca = include_str!("ca.pem").into();
     outdated.replace(&dev.path().join("web.credentials")).unwrap();
-    dev.ok("unibusctl trust init --yes && unibusctl room create later && unibusctl room member add later web");
+    dev.ok("unibusctl room create later && unibusctl room member add later web");
 
     dev.fails("unibusctl service refresh web.credentials missing.credentials", &[1]);
     assert_eq!(bundle(&dev, "web").nodes, outdated.nodes);
     dev.ok("unibusctl service refresh web.credentials api.credentials");
     let after = bundle(&dev, "web");
     assert_eq!(after.identity.device_id(), before.identity.device_id());
-    assert_eq!((after.nodes, after.ca), (before.nodes, before.ca));
-    assert!(after.trust.unwrap().contains("\"later\""));
-    assert!(bundle(&dev, "api").identity.root().is_some());
+    assert_eq!(after.identity.root(), before.identity.root());
+    assert_eq!((after.nodes, after.ca, after.trust), (before.nodes, before.ca, before.trust));
     dev.ok(&with("web", "pub later hello"));
 }
 
 #[test]
-fn a_room_without_an_entitled_creator_is_pinned_only_on_request() {
+fn a_bundle_does_not_grow_with_its_rooms() {
     let dev = Dev::single();
-    dev.ok("unibusctl trust init --yes && unibusctl service new maker --creates 'shop.>'");
-    for room in ["shop.orders", "cards"] {
-        dev.ok(&with("maker", &format!("room create {room}")));
-        dev.ok(&with("maker", &format!("room member add {room} admin --role admin")));
-    }
-    dev.ok("unibusctl service new web --room shop.orders");
+    let size = |file: &str| fs::metadata(dev.path().join(file)).unwrap().len();
+    dev.ok("unibusctl service new aaa --keeper aaa.keeper");
+    dev.ok("unibusctl service new bbb --keeper bbb.keeper --new-room one --new-room two --new-room three");
+    assert_eq!([size("bbb.credentials"), size("bbb.keeper")], [size("aaa.credentials"), size("aaa.keeper")]);
 
+    for command in ["refresh bbb.credentials bbb.keeper", "rotate bbb"] {
+        dev.ok(&format!("unibusctl service {command}"));
+        assert_eq!([size("bbb.credentials"), size("bbb.keeper")], [size("aaa.credentials"), size("aaa.keeper")]);
+    }
+    dev.ok(&with("bbb", "pub three hello"));
+}
+
+#[test]
+fn a_room_without_an_entitled_creator_is_certified_only_on_request() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new maker --creates 'shop.>'");
+    create_as_maker(&dev, "shop.orders");
+    create_as_maker(&dev, "cards");
+    dev.ok("unibusctl service new web --new-room shop.orders");
+
+    let said = dev.fails("unibusctl service new billing --new-room cards --yes", &[4]);
+    assert!(said.contains("its creator maker") && said.contains("unibusctl trust room cards"), "{said}");
     assert!(dev.fails("unibusctl service new billing --room cards", &[2]).contains("maker (admin)"));
     dev.fails("unibusctl user info billing", &[1]);
-    dev.ok("unibusctl service new billing --room cards --yes && unibusctl service refresh billing.credentials");
+
+    dev.ok("unibusctl service new billing --room cards --yes && unibusctl service new web --new-room cards");
+    for service in ["billing", "web"] {
+        dev.ok(&with(service, "pub cards hello"));
+    }
+}
+
+#[test]
+fn an_earlier_bundle_keeps_the_room_that_only_its_pin_allows() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new maker && unibusctl service new billing --new-room jobs --keeper billing.keeper");
+    create_as_maker(&dev, "cards");
+    dev.ok("unibusctl room member add cards billing");
+    dev.fails(&with("billing", "kv put cards limit 10"), &[4]);
+    pin_rooms_in(&dev, "billing.credentials");
+    dev.ok(&with("billing", "kv put cards limit 10"));
+    dev.ok("unibusctl service new billing --room cards --keeper billing.keeper");
+
+    for command in ["refresh billing.credentials", "rotate billing"] {
+        let said = dev.fails(&format!("unibusctl service {command}"), &[0]);
+        assert!(said.contains("unibusctl trust room cards"), "{said}");
+        assert_eq!(pinned_subjects(&dev, "billing.credentials"), ["cards"]);
+        assert_eq!(dev.ok(&with("billing", "kv get cards limit")), "10");
+    }
+
+    dev.ok("unibusctl service rotate billing --yes");
+    for file in ["billing.credentials", "billing.keeper"] {
+        assert!(pinned_subjects(&dev, file).is_empty(), "{file}");
+    }
+    assert_eq!(dev.ok(&with("billing", "kv get cards limit")), "10");
+}
+
+#[test]
+fn a_refresh_certifies_no_later_room_of_a_pinned_subject() {
+    let dev = Dev::single();
+    dev.ok("unibusctl service new maker && unibusctl service new billing && unibusctl service new other");
+    create_as_maker(&dev, "cards");
+    pin_rooms_in(&dev, "billing.credentials");
+    dev.ok(&with("maker", "room remove cards --yes"));
+    create_as_maker(&dev, "cards");
+    for service in ["billing", "other"] {
+        dev.ok(&with("maker", &format!("room member add cards {service}")));
+    }
+
+    dev.ok("unibusctl service refresh billing.credentials --yes");
+
     dev.ok(&with("billing", "pub cards hello"));
+    dev.fails(&with("other", "pub cards hello"), &[4]);
+}
+
+#[test]
+fn a_refresh_keeps_the_rules_of_a_bundle() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create team.open --plaintext && unibusctl service new notes --room team.open");
+    let mut strict = bundle(&dev, "notes");
+    strict.trust = Some(r#"{"format": "unibus.trust.v1", "encrypted": [{"filter": "team.>"}]}"#.into());
+    strict.replace(&dev.path().join("notes.credentials")).unwrap();
+
+    let said = dev.fails("unibusctl service refresh notes.credentials", &[0]);
+
+    assert!(said.contains("notes will refuse room team.open"), "{said}");
+    assert!(dev.fails(&with("notes", "pub team.open secret"), &[1]).contains("requires encryption"));
 }
 
 #[test]
 fn a_new_key_uses_the_rooms_that_the_earlier_one_created_unless_that_leaked() {
     let dev = Dev::single();
-    dev.ok("unibusctl trust init --yes");
     for name in ["billing", "robbed"] {
         dev.ok(&format!("unibusctl service new {name}"));
         dev.ok(&with(name, &format!("room create {name}.own")));

@@ -11,8 +11,8 @@ fn an_admin_finds_and_purges_the_encrypted_room_of_a_service() {
     dev.ok(&format!("{LOGGER} room create noisy.log && seq 5 | {LOGGER} pub noisy.log --lines"));
 
     assert_eq!(dev.ok("unibusctl room list 'noisy.>'"), "");
-    assert_eq!(dev.ok("unibusctl room list 'noisy.>' --all | cut -f 1-3,8"), "noisy.log\tnone\t5\tlogger\n");
-    assert!(dev.ok("unibusctl room info noisy.log").contains("admins\tlogger"));
+    assert_eq!(dev.ok("unibusctl room list 'noisy.>' --all | cut -f 1-3,8"), "noisy.log\tnone\t5\tlogger,recovery\n");
+    assert!(dev.ok("unibusctl room info noisy.log").contains("admins\tlogger, recovery"));
     assert!(dev.ok("unibusctl top --once").contains("room\tnoisy.log"));
     assert!(!dev.ok(&format!("{LOGGER} room list --all && {LOGGER} top --once")).contains("private"));
     assert!(dev.ok(&format!("! {LOGGER} room purge private --before latest --yes 2>&1")).contains("ROOM_NOT_FOUND"));

@@ -35,7 +35,7 @@ impl Cluster {
             "unibusctl profile add it --identity ann.identity --ca plan/n1/client-ca.crt --node {address}"
         ));
         cluster.wait_until_healthy();
-        home.ok("unibusctl room create a.b && unibusctl pub a.b one");
+        home.ok("unibusctl trust init --yes && unibusctl room create a.b && unibusctl pub a.b one");
         cluster
     }
 

@@ -55,7 +55,7 @@ fn creating_an_agent_restores_no_grant_that_was_removed() {
     dev.ok("unibusctl agent new other && unibusctl agent new scout");
 
     assert_eq!(dev.ok("unibusctl grant list | grep -v '^other'"), before);
-    assert_eq!(dev.ok("unibusctl room member list agent.other.out | cut -f1"), "admin\nother\n");
+    assert_eq!(dev.ok("unibusctl room member list agent.other.out | cut -f1"), "admin\nother\nrecovery\n");
     dev.ok("! UNIBUS_CREDENTIALS_FILE=erin.credentials unibusctl pub agent.scout.in task");
 }
 
@@ -73,6 +73,7 @@ fn dev_resumes_whatever_became_of_its_admin() {
     let steps = printed(&String::from_utf8(added.stderr).unwrap());
     assert_eq!(steps.len(), 2, "a profile, and a look: {steps:?}");
     steps.iter().for_each(|step| drop(dev.ok(step)));
+    dev.ok("UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials unibusctl trust init --user carol --yes");
     dev.ok("mkdir new && unibusctl identity new admin --out new");
     dev.ok("unibusctl --profile carol user rekey admin --key new/admin.pub --yes");
     let dev = start(dev.stop(), "dev");
@@ -154,7 +155,7 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
 }
 
 #[test]
-fn a_program_without_a_disk_adds_a_rekeyed_user_after_the_advised_step() {
+fn a_program_without_a_disk_adds_a_rekeyed_user_whose_earlier_key_its_trust_file_pins() {
     let dev = Dev::start();
     let node = dev.ok("sed -n 's/^client = \"\\(.*\\)\"/\\1/p' dev/n1/node.toml | head -n1");
     let add_profile = |name: &str| {
@@ -170,10 +171,5 @@ fn a_program_without_a_disk_adds_a_rekeyed_user_after_the_advised_step() {
     dev.ok("mkdir new && unibusctl identity new bob --out new && unibusctl user rekey bob --key new/bob.pub --yes");
     dev.ok("unibusctl room member remove team bob --yes");
 
-    let program = "UNIBUS_KEY_STORE=memory unibusctl --profile program";
-    let refusal = dev.fails(&format!("{program} room member add team bob"), &[1, 2]);
-    assert!(refusal.contains("`unibusctl trust export --out FILE`"), "{refusal}");
-
-    dev.ok(&format!("{program} trust export --out program.trust"));
-    dev.ok(&format!("{program} room member add team bob"));
+    dev.ok("grep -q bob program.trust && UNIBUS_KEY_STORE=memory unibusctl --profile program room member add team bob");
 }

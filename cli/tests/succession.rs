@@ -1,14 +1,14 @@
 //! Users leave, lose their keys and return, and their work goes on.
 
 use crate::dev::until;
-use crate::trust::{node_with, refused};
+use crate::trust::{node_with, refused, unvouched};
 
 #[test]
 fn a_successor_gets_rooms_schedules_and_waiting_jobs() {
     let node = node_with(&["ann", "bob", "carol"]);
     let bob = |line: &str| node.ok(&format!("--profile bob {line}"));
     let carol = |line: &str| node.ok(&format!("--profile carol {line}"));
-    bob("room create jobs");
+    bob("room create jobs --private");
     bob("room member add jobs ann --role admin");
     bob("consumer put jobs work --deliveries-max 1");
     for body in ["done", "dead", "waiting"] {
@@ -21,7 +21,9 @@ fn a_successor_gets_rooms_schedules_and_waiting_jobs() {
 
     assert_eq!(node.ok("user revoke bob --dry-run"), "jobs\tadmin\tann\tlater\twork\n");
     bob("whoami");
-    assert!(node.ok("user revoke bob 2>&1").contains("jobs: role admin; other admins: ann; schedules: later"));
+    let said = node.shell("u user revoke bob");
+    assert!(said.err.contains("jobs: role admin; other admins: ann; schedules: later"), "{said:?}");
+    node.ok("trust init --user bob --yes");
     assert!(node.ok("--profile ann schedule list jobs").contains("suspended: bob may no longer publish"));
     refused(&node, "user hand-over bob --to carol", "jobs: ask ann to run");
     refused(&node, "--profile ann user hand-over carol --to bob", "user reinstate bob");
@@ -65,7 +67,8 @@ fn a_new_key_gets_rooms_values_and_schedules_back() {
     node.ok("room create former && u room member add former bob && u room member remove former bob");
 
     refused(&node, "user rekey bob --identity bob.identity", "has this key already");
-    node.ok("identity new bob --out new && u user rekey bob --identity new/bob.identity");
+    unvouched(&node, "identity new bob --out new && u user rekey bob --identity new/bob.identity");
+    node.ok("trust init --user bob --yes");
     assert_eq!(node.ok("user rekey bob --identity new/bob.identity"), "bob\tmember\tactive\n");
     refused(&node, "user readmit bob --key bob.pub", "not the user's current key");
 
@@ -81,12 +84,13 @@ fn a_new_key_gets_rooms_values_and_schedules_back() {
 #[test]
 fn a_freed_subject_is_not_followed_unasked() {
     let node = node_with(&["ann", "bob"]);
-    node.ok("--profile bob room create team && u --profile bob room member add team ann");
+    node.ok("--profile bob room create team --private && u --profile bob room member add team ann");
     node.ok("--profile ann kv put team mode fast");
     refused(&node, "--profile bob room remove team", "1 key, 0 schedules");
     refused(&node, "room remove team --force --yes", "ask bob");
 
-    node.ok("identity new bob --out new && u user rekey bob --key new/bob.pub && cp new/bob.identity bob.identity");
+    unvouched(&node, "identity new bob --out new && u user rekey bob --key new/bob.pub");
+    node.ok("trust init --user bob --yes && cp new/bob.identity bob.identity");
     assert!(node.ok("--profile bob room list 2>&1").contains("your role belongs to your earlier key"));
     refused(&node, "--profile bob room member add team alice", "room remove team --force");
     refused(&node, "--profile ann room remove team --force --yes", "not an admin of the cluster");
@@ -104,10 +108,10 @@ fn the_audit_log_is_followed() {
     let node = node_with(&["bob"]);
     std::thread::scope(|scope| {
         scope.spawn(|| node.shell("u audit tail -n 1 --follow | sed -u 2q >followed"));
-        until("the first entry is printed", || node.shell("cat followed").out.contains("user.add"));
+        until("the first entry is printed", || node.shell("cat followed").out.contains("user.certify"));
         node.ok("user revoke bob");
     });
-    assert_eq!(node.shell("cut -f 4 followed").out, "user.add\nuser.change\n");
+    assert_eq!(node.shell("cut -f 4 followed").out, "user.certify\nuser.change\n");
 }
 
 #[test]

@@ -6,18 +6,29 @@ use serde_json::{Value, json};
 
 use crate::console::http::Console;
 use crate::dev::{self, Dev, Home};
+use crate::live::keyrings::add_profile;
 use crate::node::Node;
+use crate::rotation::pin_rooms_in;
 
-/// A cluster with these users beside its admin, each with a profile.
+/// A cluster with these users beside its admin. Each has a profile, and adopts the root at first use.
 pub fn node_with(people: &[&str]) -> Node {
     let node = Node::start();
-    let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
-    let address = &profile["nodes"][0];
     for name in people {
         node.ok(&format!("identity new {name} && u user add {name} --key {name}.pub"));
-        node.ok(&format!("profile add {name} --identity {name}.identity --ca dev/n1/client-ca.crt --node {address}"));
+        add_profile(&node, name);
     }
     node
+}
+
+/// Adds a user with a profile through the node's local socket, which certifies nobody. Returns the key's fingerprint.
+pub fn add_uncertified(node: &Node, name: &str, role: &str) -> String {
+    let key = node.ok(&format!("identity new {name}"));
+    node.ok(&format!("--version && unibus-node admin add --config dev/n1/node.toml --key {name}.pub"));
+    if role != "admin" {
+        node.ok(&format!("user role {name} {role}"));
+    }
+    add_profile(node, name);
+    key.trim().into()
 }
 
 #[track_caller]
@@ -32,10 +43,11 @@ fn verify_bob(node: &Node, profile: &str) {
 }
 
 #[test]
-fn a_compared_key_is_replaced_only_by_comparing_again() {
+fn a_compared_key_without_a_signed_end_is_replaced_only_by_comparing_again() {
     let node = node_with(&["ann", "bob", "eve"]);
     verify_bob(&node, "ann");
-    node.ok("user role eve admin && u identity new bob --out new && u --profile eve user rekey bob --key new/bob.pub");
+    node.ok("user role eve admin && u identity new bob --out new && u --profile bob room create notes");
+    unvouched(&node, "--profile eve user rekey bob --key new/bob.pub");
     node.ok("--profile eve room create lounge && cp new/bob.identity bob.identity && u --profile bob whoami");
     for user in ["alice", "ann", "bob"] {
         node.ok(&format!("--profile eve room member add lounge {user}"));
@@ -135,25 +147,26 @@ fn another_admin_may_repeat_agent_new() {
 }
 
 #[test]
-fn a_new_user_gets_only_the_pins_that_its_creator_chose() {
-    let node = node_with(&["eve"]);
-    node.ok("room create drop.own --guests && u --profile eve room create drop.foreign --guests");
-    node.ok("grant add @member publish 'drop.*' && u agent new scout");
+fn a_new_agent_gets_the_rules_of_its_creator_and_no_pins() {
+    let node = node_with(&[]);
+    node.shell(r#"echo '{"format": "unibus.trust.v1", "encrypted": [{"filter": "drop.*"}]}' >rules.trust"#);
+    node.ok("room create drop.own --guests && u grant add @member publish 'drop.*'");
+    node.ok("--version && UNIBUS_TRUST_FILE=rules.trust u --profile dev agent new scout");
 
     let trust: Value = serde_json::from_str(&node.shell("cat scout.trust").out).unwrap();
-    let mut pinned: Vec<_> =
-        trust["rooms"].as_array().unwrap().iter().flat_map(|room| room["subject"].as_str()).collect();
-    pinned.sort_unstable();
-    assert_eq!(pinned, ["agent.scout.in", "agent.scout.live", "agent.scout.out", "drop.own"]);
+    assert_eq!((&trust["rooms"], &trust["users"]), (&json!([]), &json!({})));
+    assert_eq!(trust["encrypted"][0]["filter"], "drop.*");
 }
 
 #[test]
 fn an_agent_gets_no_room_of_another_key_under_its_owners_name() {
-    let node = node_with(&["ann"]);
-    node.ok("user role ann admin && u --profile ann room create agent.scout.in --guests");
-    node.ok("identity new ann --out new && u user rekey ann --key new/ann.pub; cp new/ann.identity ann.identity");
+    let node = node_with(&[]);
+    add_uncertified(&node, "ann", "admin");
+    node.ok("--profile ann room create agent.scout.in --guests");
+    node.ok("identity new ann --out new && u user rekey ann --key new/ann.pub && cp new/ann.identity ann.identity");
+    node.ok("user role ann admin");
 
-    refused(&node, "--profile ann agent new scout", "an unknown key under the name ann");
+    refused(&node, "--profile ann agent new scout", "a key of ann without the right to it");
 }
 
 /// Runs a line that must end with this code, and returns the JSON that it has printed.
@@ -169,74 +182,71 @@ fn members(node: &Node, room: &str) -> String {
 }
 
 #[test]
-fn trust_init_asks_first_and_its_bundle_rescues_a_room_from_an_empty_home() {
+fn the_bundle_of_the_root_rescues_a_room_from_an_empty_home() {
     let node = node_with(&["bob"]);
-    node.ok("room create early && u kv put early code 4711 && u room create own --private");
-    refused(&node, "trust init", "can read those rooms");
-    refused(&node, "--profile bob trust init --yes", "admin");
-    refused(&node, "trust init --yes --out bob.identity", "was not overwritten");
-    refused(&node, "trust init --yes --out stick/root", "the directory stick does not exist");
-    assert_eq!(node.ok("user list | cut -f1"), "alice\nbob\n");
-    assert!(!node.path().join("recovery.credentials").exists());
-
-    let made = printed(&node, "u trust init --yes", 0);
-    assert_eq!((&made["certified"], &made["rooms"]), (&json!(["bob"]), &json!(["early"])));
-    node.ok("room create late && u room create secret --forward-secret");
-    assert_eq!(members(&node, "late"), "alice admin recovery admin");
+    node.ok("room create team && u kv put team code 4711");
+    node.ok("room create own --private && u room create secret --forward-secret");
+    assert_eq!(members(&node, "team"), "alice admin recovery admin");
     assert_eq!([members(&node, "own"), members(&node, "secret")], ["alice admin"; 2]);
 
     let rescue = node.shell(
-        "export XDG_CONFIG_HOME=$PWD/empty XDG_DATA_HOME=$PWD/empty UNIBUS_CREDENTIALS_FILE=recovery.credentials; \
-         u room member add early bob --role admin",
+        "export XDG_CONFIG_HOME=$PWD/empty XDG_DATA_HOME=$PWD/empty UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials; \
+         u room member add team bob --role admin",
     );
+
     assert_eq!(rescue.code, Some(0), "{rescue:?}");
-    assert_eq!(node.ok("--profile bob kv get early code").trim(), "4711");
+    assert_eq!(node.ok("--profile bob kv get team code").trim(), "4711");
 }
 
 #[test]
-fn an_interrupted_trust_init_continues_with_the_same_root_and_choice() {
-    let node = node_with(&[]);
-    let root = node.ok("trust init --yes --no-spare-admin && rm alice.root");
+fn a_repeated_trust_init_changes_nothing_and_needs_no_bundle() {
+    let node = node_with(&["bob"]);
+    node.ok("room create team && u --profile bob room create notes && u --profile bob room member add notes alice");
+    let root = node.ok("trust root && rm alice.root");
+    let state = || node.ok("audit tail -n 1 && u room member list team && u user list");
+    let before = state();
 
-    refused(&node, "trust init --yes --out other", "unibusctl trust root FINGERPRINT");
-    assert_eq!(node.ok("trust init"), root);
-    assert_eq!(node.ok("trust root"), root);
-    node.ok("agent new scout");
-    assert_eq!(members(&node, "agent.scout.out"), "alice admin scout member");
+    for options in ["", "--yes", "--yes --out other"] {
+        assert_eq!(node.ok(&format!("trust init {options}")), root);
+    }
+
+    assert_eq!(state(), before);
+    assert_eq!(node.shell("cat alice.root; ls other* recovery.credentials*").out, root);
 }
 
 #[test]
 fn a_key_that_only_the_nodes_name_is_certified_after_confirmation() {
-    let node = node_with(&["ann", "bob"]);
-    node.ok("trust init --yes && rm recovery.credentials && u user role ann admin && u room create vault");
-    let key = node.ok("identity new eve");
-    let added = node.shell("u --profile ann user add eve --key eve.pub && u --profile ann grant add eve create 'e.>'");
-    assert!(added.code == Some(0) && added.err.contains("your credentials lack it"), "{added:?}");
+    let node = node_with(&[]);
+    node.ok("room create vault");
+    let key = add_uncertified(&node, "eve", "member");
 
-    refused(&node, "trust init", &format!("eve  {}  member, creates e.> (only the nodes", key.trim()));
+    refused(&node, "trust init", &format!("eve  {key}  member (only the nodes"));
     refused(&node, "room member add vault eve", "trust init");
-    node.ok("identity new bob --out new && u --profile ann user rekey bob --key new/bob.pub");
+
     assert_eq!(printed(&node, "u trust init --yes --user eve", 0)["certified"], json!(["eve"]));
     node.ok("room member add vault eve");
+}
 
-    // Only Ann has compared Bob's new key.
-    assert_eq!(printed(&node, "u trust init --yes", 3)["uncertified"], json!(["bob"]));
-    node.ok("--profile ann trust root $(u trust root)");
+#[test]
+fn a_key_that_contradicts_the_known_one_is_certified_by_the_admin_who_has_compared_it() {
+    let node = node_with(&["ann", "bob"]);
+    node.ok("user role ann admin && u grant add bob create 'b.>'");
+    node.ok("identity new bob --out new && u --profile ann user rekey bob --key new/bob.pub");
+
+    assert_eq!(printed(&node, "u trust init --replace --yes", 3)["uncertified"], json!(["bob"]));
+
+    node.ok("--profile ann trust root $(u trust root) --replace");
+    refused(&node, "--profile ann trust init", "member, creates b.> (this device knows the key)");
     assert_eq!(printed(&node, "u --profile ann trust init --yes", 0)["certified"], json!(["bob"]));
 }
 
 #[test]
 fn the_root_reaches_invited_users_agents_devices_and_people() {
     let node = node_with(&["bob"]);
-    let root = node.ok("trust init --yes");
+    let root = node.ok("trust root");
     node.ok("user invite erin | u join && u agent new scout && u device add --out laptop.identity");
-    node.ok("--profile bob room create notes");
-    refused(&node, &format!("--profile bob trust root {}", "ab".repeat(32)), "root");
-    refused(&node, "--profile bob trust root", "have no root");
+    refused(&node, &format!("--profile bob trust root {}", "ab".repeat(32)), "another root");
 
-    let adopt = format!("u --profile bob trust root {}", root.trim());
-    assert_eq!(printed(&node, &adopt, 0)["rooms"], json!([]));
-    assert_eq!(printed(&node, &format!("{adopt} --yes"), 0)["rooms"], json!(["notes"]));
     for profile in ["bob", "erin", "scout"] {
         assert_eq!(printed(&node, &format!("u --profile {profile} whoami"), 0)["root"], root.trim());
     }
@@ -245,11 +255,40 @@ fn the_root_reaches_invited_users_agents_devices_and_people() {
 }
 
 #[test]
+fn an_adopted_root_is_passed_on_and_stays_until_its_user_replaces_it() {
+    let node = node_with(&["bob"]);
+    let first = node.ok("trust root");
+    node.ok(
+        "user role bob admin && u --profile bob room create notes && u --profile bob device add --out pad.identity",
+    );
+    node.ok("--profile bob user invite erin | u join && u --profile bob service new web");
+    assert_eq!(node.ok("--profile bob room member list notes | cut -f1"), "bob\nrecovery\n");
+
+    node.ok("trust init --replace --yes --user bob");
+
+    assert_eq!(node.shell("cat bob.root pad.root").out, first, "only the new device has a file");
+    for caller in ["u --profile bob", "u --profile erin", "UNIBUS_CREDENTIALS_FILE=web.credentials u"] {
+        assert_eq!(node.shell(&format!("{caller} trust root")).out, first, "{caller}");
+    }
+    refused(&node, "--profile bob room create later", "trust root FINGERPRINT --replace");
+    node.ok("--profile bob trust root $(u trust root) --replace --yes && u --profile bob room create later");
+    assert_eq!(node.ok("--profile bob room member list notes | cut -f1"), "bob\nrecovery-2\n");
+}
+
+#[test]
+fn a_token_with_the_suffix_of_0_4_0_joins() {
+    let node = node_with(&[]);
+    node.ok("room create team && u user invite erin --room team | sed 's/$/certified-only./' | u join");
+
+    node.ok("--profile erin pub team hello");
+}
+
+#[test]
 fn a_replaced_root_loses_its_access_and_its_rooms() {
     let node = node_with(&["bob"]);
-    node.ok("--profile bob trust root $(u trust init --yes) && u room create vault");
+    node.ok("room create vault");
     node.ok("--profile bob room create notes && u --profile bob room member add notes alice");
-    let as_earlier = |line: &str| node.shell(&format!("UNIBUS_CREDENTIALS_FILE=recovery.credentials u {line}"));
+    let as_earlier = |line: &str| node.shell(&format!("UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u {line}"));
     assert!(as_earlier("trust init --replace --yes").err.contains("as another admin"));
 
     let made = printed(&node, "u trust init --replace --yes", 0);
@@ -258,7 +297,7 @@ fn a_replaced_root_loses_its_access_and_its_rooms() {
     assert_eq!(printed(&node, "u trust init --yes", 0)["root"], made["root"]);
     assert_ne!(as_earlier("whoami").code, Some(0));
     assert_eq!(members(&node, "vault"), "alice admin recovery-2 admin");
-    refused(&node, "trust init --replace --yes --out recovery.credentials", "has an earlier root");
+    refused(&node, "trust init --replace --yes --out dev/recovery.credentials", "has an earlier root");
 
     refused(&node, "--profile bob trust root $(u trust root)", "--replace");
     node.ok("--profile bob trust root $(u trust root) --replace --yes");
@@ -266,37 +305,23 @@ fn a_replaced_root_loses_its_access_and_its_rooms() {
 }
 
 #[test]
-fn a_cluster_that_was_restored_without_its_root_gets_the_same_one_again() {
-    let dev = Dev::single();
-    dev.ok("unibusctl backup create saved");
-    let root = dev.ok("unibusctl trust init --yes --out stick");
-    let home = dev.stop();
-    home.list_hosts(1, dev::SHARDS);
-    home.ok("unibus-node restore saved --hosts cluster.toml --out restored && cp dev/admin.* restored/");
-    let dev = Dev::start_in(home, "restored");
-    dev.ok("unibusctl profile use dev-2");
-
-    assert!(dev.fails("unibusctl trust init --yes", &[1]).contains("the cluster reports none"));
-    assert_eq!(dev.ok("unibusctl trust init --yes --out stick"), root);
-}
-
-#[test]
 fn apply_certifies_and_keeps_the_root_and_an_export_fits_another_cluster() {
     let node = node_with(&["ann"]);
-    node.ok("trust init --yes && u user role ann admin && u room create own --private && u room create team");
+    node.ok("user role ann admin && u room create own --private && u room create team");
     node.ok("room member add team ann --role admin && u grant add ann create 'ann.>'");
     let exported = node.ok("export | tee org.toml");
     assert_eq!(printed(&node, "u apply org.toml --remove users,members", 0)["changes"], json!([]));
 
     node.shell("echo 'rooms.team.members = { alice = \"admin\", ann = \"admin\" }' >team.toml");
-    assert_eq!(printed(&node, "u apply team.toml --remove members", 0)["changes"], json!([]));
-    refused(&node, "--profile ann apply team.toml --remove members", "which `apply` keeps");
+    for profile in ["dev", "ann"] {
+        let apply = format!("u --profile {profile} apply team.toml --remove members");
+        assert_eq!(printed(&node, &apply, 0)["changes"], json!([]));
+    }
     node.shell("echo '[users]' >none.toml");
     assert_eq!(printed(&node, "u apply none.toml --remove users", 0)["changes"], json!(["- access of user ann"]));
 
     let other = Dev::single();
     other.file("org.toml", &exported);
-    other.ok("unibusctl trust init --yes");
     assert_eq!(other.ok("unibusctl apply org.toml --dry-run"), other.ok("unibusctl apply org.toml"));
     assert_eq!(other.ok("unibusctl room member list own | cut -f1"), "admin\nalice\n");
     assert_eq!(other.ok("unibusctl room member list team | cut -f1"), "admin\nalice\nann\nrecovery\n");
@@ -306,7 +331,7 @@ fn apply_certifies_and_keeps_the_root_and_an_export_fits_another_cluster() {
 #[test]
 fn export_and_apply_take_no_members_from_a_room_that_the_device_refuses() {
     let node = node_with(&["eve"]);
-    node.ok("room create ops && u trust export --out alice.trust && u room remove ops --yes");
+    node.ok("room create ops && u room remove ops --yes");
     node.ok("--profile eve room create ops && u --profile eve room member add ops alice --role admin");
 
     assert_eq!(printed(&node, "u export", 0)["rooms"]["ops"]["members"], Value::Null);
@@ -318,7 +343,7 @@ fn export_and_apply_take_no_members_from_a_room_that_the_device_refuses() {
 #[test]
 fn room_list_marks_an_only_admin_and_a_replaced_key() {
     let node = node_with(&["bob"]);
-    assert!(node.shell("u room create team").err.contains("you are the only admin"));
+    assert!(node.shell("u room create team --private").err.contains("you are the only admin"));
     let is_alone = || printed(&node, "u room list", 0)["rooms"][0]["only_admin"] == true;
     assert!(is_alone());
     node.ok("room member add team bob --role admin");
@@ -332,8 +357,7 @@ fn room_list_marks_an_only_admin_and_a_replaced_key() {
 #[test]
 fn dev_creates_a_root_once() {
     let home = Home::new();
-    let start =
-        |home| Dev::start_interactive(Command::new(dev::node()), "dev --root --nodes 1 --shards 1", home, "dev");
+    let start = |home| Dev::start_interactive(Command::new(dev::node()), "dev --nodes 1 --shards 1", home, "dev");
     let first = start(home);
     let root = first.ok("UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials unibusctl trust root");
 
@@ -348,7 +372,7 @@ fn warned(node: &Node, line: &str, says: &str) {
 
 /// Runs a line that ends a key on which rooms or users depend. Nobody vouches for them, so it is partly done.
 #[track_caller]
-fn unvouched(node: &Node, line: &str) {
+pub fn unvouched(node: &Node, line: &str) {
     let said = node.shell(&format!("u {line}"));
     assert!(said.code == Some(3) && said.err.contains("KEY_NOT_ENDED"), "{line}: {said:?}");
 }
@@ -357,7 +381,7 @@ fn unvouched(node: &Node, line: &str) {
 fn removing_the_spare_admin_keeps_later_roots_out() {
     let node = node_with(&["bob"]);
     node.ok("room create team && u room member add team bob --role admin && u room member remove team bob");
-    node.ok("--profile bob trust root $(u trust init --yes) && u --profile bob room create notes");
+    node.ok("--profile bob room create notes");
     node.ok("room create own && u room member remove own recovery");
 
     assert_eq!(printed(&node, "u trust init --replace --yes", 0)["rooms"], json!(["team"]));
@@ -373,10 +397,12 @@ fn removing_the_spare_admin_keeps_later_roots_out() {
 
 #[test]
 fn a_lost_right_to_create_blocks_new_rooms_only_until_its_end_is_signed() {
-    let node = node_with(&["ann", "bob", "eve"]);
-    node.ok("trust init --yes && u user role ann admin && u user role eve admin && u grant add bob create 'bob.>'");
-    // Without the root, this admin signs no ends.
-    node.ok("--profile eve user role ann member && u --profile eve grant remove bob create 'bob.>'");
+    let node = node_with(&["ann", "bob"]);
+    node.ok("user role ann admin && u grant add bob create 'bob.>'");
+    // Without a certificate, this admin signs no ends.
+    add_uncertified(&node, "eve", "admin");
+    unvouched(&node, "--profile eve user role ann member");
+    unvouched(&node, "--profile eve grant remove bob create 'bob.>'");
 
     for user in ["ann", "bob"] {
         let ask = format!("u --profile {user} auth can-i create {user}.x");
@@ -389,7 +415,7 @@ fn a_lost_right_to_create_blocks_new_rooms_only_until_its_end_is_signed() {
 #[test]
 fn a_room_whose_creators_key_has_ended_is_certified_after_confirmation() {
     let node = node_with(&["bob"]);
-    node.ok("--profile bob trust root $(u trust init --yes) && u service new svc && u agent new scout");
+    node.ok("service new svc && u agent new scout");
     node.ok("--profile bob room create cards && u --profile bob room create plain --plaintext");
     for member in ["cards svc", "cards scout", "plain svc"] {
         node.ok(&format!("--profile bob room member add {member}"));
@@ -398,12 +424,11 @@ fn a_room_whose_creators_key_has_ended_is_certified_after_confirmation() {
     node.ok("service refresh svc.credentials && u identity new bob --out new");
     unvouched(
         &node,
-        "whoami && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user rekey bob --identity new/bob.identity --yes",
+        "whoami && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user rekey bob --identity new/bob.identity --yes",
     );
     node.ok("whoami && cp new/bob.identity bob.identity");
     verify_bob(&node, "dev");
     node.ok("trust init --replace --no-spare-admin --user svc --yes");
-    refused(&node, "service refresh svc.credentials", "replaced by recovery");
     node.ok("trust init --yes");
     let publish = "whoami && UNIBUS_CREDENTIALS_FILE=svc.credentials u pub cards 4711";
 
@@ -431,8 +456,8 @@ fn a_new_root_certifies_unasked_only_the_rooms_that_were_trusted_before() {
     };
     create("eve", "known", "");
     create("eve", "planted", "");
-    node.ok("pub known hello && u user revoke eve");
-    assert_eq!(printed(&node, "u trust init --yes", 0)["certified_rooms"], json!(["known"]));
+    unvouched(&node, "trust room known --yes && u user revoke eve");
+    node.ok("trust init --user eve --yes");
     warned(&node, "trust init --yes", "trust room planted");
 
     create("bob", "plain", "--plaintext");
@@ -444,7 +469,7 @@ fn a_new_root_certifies_unasked_only_the_rooms_that_were_trusted_before() {
 #[test]
 fn a_later_spare_admin_restores_earlier_messages() {
     let node = node_with(&[]);
-    node.ok("room create team && u pub team one && u trust init --yes && u pub team two");
+    node.ok("room create team && u pub team one && u pub team two");
     node.ok("trust init --replace --yes && u identity new alice --out new");
     let as_root = "whoami >&2 && UNIBUS_CREDENTIALS_FILE=new-recovery.credentials u";
     let read = "sub team --from earliest --until-end --lines";
@@ -459,30 +484,31 @@ fn a_later_spare_admin_restores_earlier_messages() {
 }
 
 #[test]
-fn the_refreshed_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_back() {
+fn a_pinning_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_back() {
     let node = node_with(&[]);
-    let as_root = "whoami >&2 && UNIBUS_CREDENTIALS_FILE=recovery.credentials u";
-    node.ok("trust init --yes && u room create team && u pub team one && u service refresh recovery.credentials");
+    let as_root = "whoami >&2 && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u";
+    node.ok("room create team && u pub team one");
+    pin_rooms_in(&node.0, "dev/recovery.credentials");
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
     node.ok("identity new alice --out new");
     unvouched(&node, &format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
-    node.ok("--version && UNIBUS_CREDENTIALS_FILE=recovery.credentials u trust init --user alice --yes");
+    node.ok("--version && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u trust init --user alice --yes");
     node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
     node.ok("profile use new && u backup create saved && u room remove team --yes");
 
     node.ok("backup extract saved team --as team --with-members --yes");
 
     assert_eq!(node.ok(&format!("{as_root} sub team --from earliest --until-end --lines")), "one\n");
-    node.ok("service refresh recovery.credentials");
+    node.ok("service refresh dev/recovery.credentials");
 }
 
 #[test]
 fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     let node = node_with(&["bob"]);
-    node.ok("--profile bob trust root $(u trust init --yes) && u room create team");
+    node.ok("room create team");
     unvouched(&node, "--profile bob room create one && u --profile bob room create two && u user revoke bob");
-    let hand_over = "whoami && UNIBUS_CREDENTIALS_FILE=recovery.credentials u user hand-over recovery --to alice";
+    let hand_over = "whoami && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user hand-over recovery --to alice";
 
     refused(&node, "trust init --replace", "only working admin of one, two.");
     node.ok(&format!("{hand_over} --room one"));
@@ -490,13 +516,15 @@ fn a_replacement_names_the_rooms_that_depend_on_the_root() {
 
     warned(&node, "user reinstate recovery", "is a replaced root");
     assert_eq!(printed(&node, "u trust init --yes", 3)["uncertified"], json!(["recovery"]));
-    node.ok(&format!("{hand_over} --room two && u user revoke recovery && u room member remove two bob"));
+    node.ok(&format!("{hand_over} --room two && u user revoke recovery"));
+    refused(&node, "room member remove two bob", "unibusctl trust room two");
+    node.ok("trust room two --yes && u room member remove two bob");
 }
 
 #[test]
 fn join_names_the_remedy_for_a_replaced_root() {
     let node = node_with(&[]);
-    node.ok("trust init --yes && u user invite erin >token && u trust init --replace --yes");
+    node.ok("user invite erin >token && u trust init --replace --yes");
 
     warned(&node, "join token", "trust root FINGERPRINT --replace");
     node.ok("trust init --yes && u --profile erin trust root $(u trust root) --replace");
@@ -505,11 +533,10 @@ fn join_names_the_remedy_for_a_replaced_root() {
 
 #[test]
 fn only_an_uncertified_guest_is_unverified() {
-    let node = node_with(&["ann"]);
-    node.ok("trust init --yes && u user role ann admin");
+    let node = node_with(&[]);
     warned(&node, "agent new scout", "recovery can read its tasks");
-    // Ann lacks the root, so she certifies nobody.
-    node.ok("user invite erin | u join && u --profile ann user invite eve | u join");
+    node.ok("user invite erin | u join");
+    add_uncertified(&node, "eve", "member");
     node.ok("--profile erin pub agent.scout.in one && u --profile eve pub agent.scout.in two");
 
     let read = node.ok("--profile scout sub agent.scout.in --from earliest --until-end --json | grep '\"body'");
@@ -525,8 +552,8 @@ fn a_variable_without_an_identity_is_named() {
 #[test]
 fn status_asks_for_no_admin_of_an_obsolete_room_for_answers() {
     let node = node_with(&["bob"]);
-    node.ok("--profile bob room create agent.scout.to.bob && u --profile bob room create notes");
-    node.ok("identity new bob --out new && u user rekey bob --key new/bob.pub");
+    node.ok("--profile bob room create agent.scout.to.bob && u --profile bob room create notes --private");
+    unvouched(&node, "identity new bob --out new && u user rekey bob --key new/bob.pub");
 
     let status = node.shell("u status --json").out;
     assert!(status.contains("room notes has no working admin") && !status.contains("scout.to.bob"), "{status}");
@@ -535,10 +562,9 @@ fn status_asks_for_no_admin_of_an_obsolete_room_for_answers() {
 #[test]
 fn a_malformed_trust_file_is_to_be_corrected_so_that_its_rules_stay() {
     let node = Node::start();
-    node.ok(r#"trust export --encrypted 'team.>' | sed '/"format"/s/,/,,/' > typo.trust"#);
-    for command in ["u trust export --out typo.trust", "cp typo.trust alice.trust && u whoami"] {
-        let said = node.shell(command);
-        assert_eq!(said.code, Some(1), "{said:?}");
-        assert!(["line 2", "correct the", "rules"].iter().all(|words| said.err.contains(words)), "{said:?}");
-    }
+
+    let said = node.shell(r#"printf '{\n"format": "unibus.trust.v1",,\n}' >alice.trust && u whoami"#);
+
+    assert_eq!(said.code, Some(1), "{said:?}");
+    assert!(["line 2", "correct the", "rules"].iter().all(|words| said.err.contains(words)), "{said:?}");
 }

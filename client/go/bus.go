@@ -214,8 +214,8 @@ func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
 }
 
 // Room finds a room and verifies it. It never creates one: the error is [ErrRoomNotFound] if the room does not exist
-// or the user may not read it. For a service or an agent with a root, it is [ErrForbidden] if the room's creator is not
-// entitled to its subject.
+// or the user may not read it. It is [ErrForbidden] if the room's creator is not certified, or, for a service or an
+// agent, is not entitled to its subject.
 func (b *Bus) Room(ctx context.Context, subject string) (*Room, error) {
 	if err := checkSubject(subject); err != nil {
 		return nil, err
@@ -288,8 +288,8 @@ func Private() RoomOption { return func(o *roomOptions) { o.isPrivate = true } }
 // stored. The error is [ErrAlreadyExists] if an existing room differs in its encryption or in an option that you pass,
 // or if the user may not read it. All other settings are left to the room's admins.
 //
-// With a root in the credentials, a new room gets the cluster's spare admin, and an existing one is checked as by
-// [Bus.Room]. Repeating a failed call completes it.
+// A new room gets the cluster's spare admin. For an existing room, the error is [ErrForbidden] unless this user or an
+// entitled creator has created it, or an admin has certified it.
 func (b *Bus) EnsureRoom(ctx context.Context, subject string, options ...RoomOption) (*Room, error) {
 	wanted := apply(roomOptions{roomPolicy: roomPolicy{Encrypted: true, Stored: true}}, options)
 	if err := checkSubject(subject); err != nil {
@@ -326,16 +326,12 @@ func (b *Bus) adopt(ctx context.Context, subject string, found *v1.Room, wanted 
 		wanted.compareRetention(subject, found),
 		wanted.compareIDWindow(subject, found),
 	)
-	if err := cmp.Or(b.keys.CheckCreator(ctx, subject, found), difference); err != nil {
+	if err := cmp.Or(b.keys.CheckAdoption(ctx, subject, found), difference); err != nil {
 		return nil, err
 	}
 	room, err := b.open(ctx, subject, found)
-	switch {
-	case err != nil || b.keys.Root() == nil:
-	case wanted.isPrivate:
+	if err == nil && wanted.isPrivate {
 		err = room.checkPrivate(ctx)
-	case found.RosterHeight == 0 && found.OwnRole == v1.RoomRole_ROOM_ROLE_ADMIN:
-		err = room.completeCreation(ctx)
 	}
 	if err != nil {
 		return nil, err
@@ -388,42 +384,25 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 	if wanted.Encrypted {
 		e.Keyrings = new(true)
 	}
-	if err := b.keys.CheckNewRoom(subject, e.Policy); err != nil {
+	if err := b.keys.CheckNewRoom(ctx, subject, e.Policy); err != nil {
 		return nil, err
-	}
-	var spareAdmin string
-	var err error
-	if wanted.isPrivate {
-		e.SpareAdmin = new(false)
-	} else if spareAdmin, err = b.keys.SpareAdmin(ctx, subject); err != nil {
-		return nil, err
-	} else if spareAdmin != "" {
-		e.SpareAdmin = new(true)
 	}
 
-	event, actor, err := b.keys.SignEvent(e)
+	request, err := b.signCreation(ctx, e, wanted.isPrivate)
 	if err != nil {
 		return nil, err
 	}
-	answer, err := v1.NewRoomServiceClient(b.conn).CreateRoom(ctx, &v1.CreateRoomRequest{Event: event, Actor: actor})
+	answer, err := v1.NewRoomServiceClient(b.conn).CreateRoom(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	created := cmp.Or(answer.Room, &v1.Room{})
 	created.RoomId = e.RoomId
 	created.Policy = e.Policy
-	if err := b.keys.NoteCreation(e, event, created.History); err != nil {
+	if err := b.keys.NoteCreation(e, request.Event, created.History); err != nil {
 		return nil, fault.Uncertain(err)
 	}
-
-	room, err := b.open(ctx, subject, created)
-	if err == nil && spareAdmin != "" {
-		err = room.addSpareAdmin(ctx, spareAdmin)
-	}
-	if err != nil {
-		return nil, err
-	}
-	return room, nil
+	return b.open(ctx, subject, created)
 }
 
 // RoomInfo describes a room as the nodes list it. [Bus.Room] verifies it.

@@ -52,8 +52,8 @@ func withNode(m *testing.M) error {
 }
 
 // startNode starts a cluster of one node, which becomes the default profile of a home directory.
-func startNode(home string, options ...string) (stop func(), err error) {
-	dev, err := devcluster.Start(filepath.Join(bin, "unibus-node"), home, options...)
+func startNode(home string) (stop func(), err error) {
+	dev, err := devcluster.Start(filepath.Join(bin, "unibus-node"), home)
 	if err != nil {
 		return nil, err
 	}
@@ -104,6 +104,13 @@ type user struct{ name, bundle string }
 func newUser(prefix string) user {
 	name := unique(prefix)
 	return user{name, strings.TrimSpace(user{}.ctl("service", "new", name, "--out", "-"))}
+}
+
+// newCreator returns a user whose rooms all services accept.
+func newCreator(prefix string) user {
+	u := newUser(prefix)
+	user{}.ctl("grant", "add", u.name, "create", ">")
+	return u
 }
 
 // ctl runs unibusctl, which stands for the Rust SDK.

@@ -28,7 +28,7 @@ func (s *scene) hideEnds() {
 }
 
 func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	bob := s.bob.connect(t).identity.Device.DeviceId
 	done(s.room.AddMember(s.ctx, s.bob.name, RoleMember))
 	user{}.ctl("user", "revoke", s.bob.name, "--yes")
@@ -59,7 +59,7 @@ func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
 }
 
 func TestADemotedAdminsCertificateEntitlesNoNewRoom(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	user{}.ctl("user", "role", s.eve.name, "admin", "--yes")
 	s.roomOf(s.eve.connect(t), "earlier")
 	var asAdmin *v1.GetCertificatesResponse
@@ -78,7 +78,7 @@ func TestADemotedAdminsCertificateEntitlesNoNewRoom(t *testing.T) {
 }
 
 func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	done(s.room.AddMember(s.ctx, s.bob.name, RoleAdmin))
 	s.bob.connect(t)
 	first := s.devicesOf(s.bob).Bundles[0]
@@ -96,12 +96,11 @@ func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
 }
 
 func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	done(s.roomOf(s.eve.connect(t), "lounge").AddMember(s.ctx, s.admin.identity.Device.User, RoleMember))
 	home := t.TempDir()
 	t.Chdir(home)
 	user{}.ctl("device", "add", "--out", "laptop.identity", "--kind", "person")
-	done(os.Remove("laptop.trust"))
 	profile := ok(os.ReadFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/dev.json")))
 	before, after, _ := bytes.Cut(profile, []byte(`"identity": "`))
 	_, after, _ = bytes.Cut(after, []byte(`"`))
@@ -109,21 +108,27 @@ func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 	done(os.WriteFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/laptop.json"), profile, 0o600))
 	open := func() error { return errorOf(connect(t, Profile("laptop"), s.option()).Room(s.ctx, "lounge")) }
 
-	done(os.WriteFile("laptop.certified-only", nil, 0o600))
-	done(open())
 	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { answer.Creator.Paths = nil })
+	// The trust file that `device add` has written pins the room.
+	done(open())
+	done(os.Remove("laptop.trust"))
 	fails(t, open(), ErrForbidden, "may have invented the room")
-	done(os.Remove("laptop.certified-only"))
+	s.beHonest()
 	done(open())
 }
 
 func TestACertifiedRoomTakesThePlaceOfAPinnedOne(t *testing.T) {
-	s := newRootedScene(t)
-	pinning := user{"billing", user{}.ctl("service", "new", "billing", "--room", s.room.Subject(), "--out", "-")}
+	s := newIsolatedScene(t)
+	trust := s.trustFile(0)
 	user{}.ctl("room", "remove", s.room.Subject(), "--yes")
-	done(s.roomOf(s.eve.connect(t), s.room.Subject()).AddMember(s.ctx, pinning.name, RoleMember))
+	s.roomOf(s.eve.connect(t), s.room.Subject())
+	t.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
+	t.Setenv("UNIBUS_TRUST", trust)
+	pinning := connect(t)
+	done(os.Unsetenv("UNIBUS_CREDENTIALS"))
+	done(os.Unsetenv("UNIBUS_TRUST"))
 
-	fails(t, errorOf(pinning.connect(t).Room(s.ctx, s.room.Subject())), ErrCorrupt, "the trust file pins")
+	fails(t, errorOf(pinning.Room(s.ctx, s.room.Subject())), ErrCorrupt, "the trust file pins")
 	user{}.ctl("trust", "room", s.room.Subject(), "--yes")
-	ok(pinning.connect(t).Room(s.ctx, s.room.Subject()))
+	ok(pinning.Room(s.ctx, s.room.Subject()))
 }

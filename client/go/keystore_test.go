@@ -28,9 +28,10 @@ func TestEveryRoomThatUnibusctlHasCreatedStaysEncrypted(t *testing.T) {
 		s.alice.ctl("room", "create", subjects[len(subjects)-1])
 	}
 
-	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
 	for _, subject := range subjects {
+		s.disguise(subject)
 		fails(t, errorOf(s.diskless().Room(s.ctx, subject)), ErrCorrupt, "the encrypted room")
+		s.beHonest()
 	}
 	done(os.Truncate(ok(filepath.Glob(filepath.Join(dir, "*", "*.pins", "subjects-")))[0], 100))
 	fails(t, errorOf(s.diskless().Room(s.ctx, subjects[0])), ErrInvalid, "damaged")
@@ -68,16 +69,33 @@ func TestADeviceThatCannotReadItsKeyStoreSendsNoPlaintext(t *testing.T) {
 	same(t, "stored", texts(t, s.room), "")
 }
 
+func TestOnlyAPersonsRemovalFailsIfItCannotBeSaved(t *testing.T) {
+	s := newScene(t)
+	// Root may write to any folder, so one below a file stands for a read-only disk.
+	file := filepath.Join(t.TempDir(), "file")
+	done(os.WriteFile(file, nil, 0o600))
+	t.Setenv("UNIBUS_KEY_STORE", filepath.Join(file, "keys"))
+	room := ok(connect(t).EnsureRoom(s.ctx, unique("team.r")))
+	done(room.AddMember(s.ctx, s.bob.name, RoleMember))
+
+	err := room.RemoveMember(s.ctx, s.bob.name)
+
+	fails(t, err, ErrInvalid, "could not pin it")
+	same(t, "happened", err.(*Error).Happened, HappenedUnknown)
+	same(t, "members", len(ok(room.Members(s.ctx))), 2)
+	done(ok(s.diskless().Room(s.ctx, s.room.Subject())).RemoveMember(s.ctx, s.bob.name))
+}
+
 func TestTheNextRoomOfAFreedSubjectNeedsAccepting(t *testing.T) {
 	s := newScene(t)
-	leaver := newUser("leaver")
+	leaver := newCreator("leaver")
 	subject := unique("team.r")
-	done(ok(leaver.connect(t).EnsureRoom(s.ctx, subject)).AddMember(s.ctx, s.alice.name, RoleMember))
+	done(ok(leaver.connect(t).EnsureRoom(s.ctx, subject, Private())).AddMember(s.ctx, s.alice.name, RoleMember))
 	running := s.diskless()
 	ok(running.Room(s.ctx, subject))
 	s.withKeyStore()
 	s.alice.ctl("pub", subject, "pinned")
-	user{}.ctl("user", "revoke", leaver.name, "--yes")
+	user{}.ctlExiting(3, "user", "revoke", leaver.name, "--yes")
 	user{}.ctl("room", "remove", subject, "--force", "--yes")
 	s.room = ok(s.bob.connect(t).EnsureRoom(s.ctx, subject))
 	done(s.room.AddMember(s.ctx, s.alice.name, RoleMember))
@@ -97,11 +115,11 @@ func TestAKeyStoreWhosePinsWereNotImportedIsRefusedUntilTheyAre(t *testing.T) {
 	done(os.RemoveAll(folder))
 
 	alice := s.diskless()
-	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl trust export")
+	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl device list")
 	// unibusctl knows that these keys had a folder, and takes only an empty one in its place.
 	done(os.Mkdir(folder, 0o700))
-	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl trust export")
-	s.alice.ctl("trust", "export")
+	fails(t, errorOf(s.attempt(alice)), ErrInvalid, "unibusctl device list")
+	s.alice.ctl("device", "list")
 	ok(s.attempt(alice))
 }
 
@@ -156,5 +174,6 @@ func TestOnlyTheKeyThatUnibusctlWasGivenIsAdded(t *testing.T) {
 	tell(&s.liar, func(answer *v1.GetDeviceListResponse) { answer.UserKey = ofEve })
 	done(room.AddMember(s.ctx, added, RoleMember))
 	same(t, "signed key", signed.HashOf(ok(room.listMembers(s.ctx))[0].KeyFingerprint), genuine)
+	s.replay(s.devicesOf(s.eve))
 	fails(t, room.AddMember(s.ctx, invited, RoleMember), ErrForbidden, "has not accepted the invitation")
 }

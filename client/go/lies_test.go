@@ -8,12 +8,14 @@ import (
 	"context"
 	"crypto/ed25519"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
@@ -30,6 +32,14 @@ type liar struct {
 	mu   sync.Mutex
 	lies []func(any)
 	puts []*v1.PutKeyringRequest
+	// replayed takes the place of each answer of its type, and of a refusal.
+	replayed proto.Message
+}
+
+func (l *liar) replay(answer proto.Message) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.replayed = answer
 }
 
 func tell[T any](l *liar, lie func(T)) {
@@ -49,6 +59,7 @@ func (l *liar) beHonest() []*v1.PutKeyringRequest {
 	puts := l.puts
 	l.lies = nil
 	l.puts = nil
+	l.replayed = nil
 	return puts
 }
 
@@ -63,6 +74,11 @@ func (l *liar) option() ConnectOption {
 		if put, isPut := request.(*v1.PutKeyringRequest); isPut {
 			l.puts = append(l.puts, put)
 		}
+		if message := answer.(proto.Message); proto.MessageName(message) == proto.MessageName(l.replayed) {
+			proto.Reset(message)
+			proto.Merge(message, l.replayed)
+			err = nil
+		}
 		for _, lie := range l.lies {
 			if err == nil {
 				lie(answer)
@@ -73,9 +89,12 @@ func (l *liar) option() ConnectOption {
 	return func(o *connectOptions) { o.dial = append(o.dial, grpc.WithUnaryInterceptor(intercept)) }
 }
 
-var cast = sync.OnceValue(func() [3]user { return [3]user{newUser("alice"), newUser("bob"), newUser("eve")} })
+var cast = sync.OnceValue(func() [3]user {
+	return [3]user{newCreator("alice"), newCreator("bob"), newCreator("eve")}
+})
 
-// scene has alice, to whom the node lies, and bob, a member of her room. Eve helps the node.
+// scene has alice, to whom the node lies, and bob, a member of her room. Eve helps the node, and is entitled
+// to create rooms like the others.
 type scene struct {
 	*testing.T
 	liar
@@ -116,8 +135,49 @@ func (s *scene) pinned() []func() *Bus {
 	ok(s.attempt(withDisk()))
 	keyStore := s.withKeyStore()
 	defer s.Setenv("UNIBUS_KEY_STORE", "")
-	trust := s.alice.ctl("trust", "export")
-	return []func() *Bus{withDisk, with("UNIBUS_TRUST", trust), with("UNIBUS_KEY_STORE", keyStore)}
+	s.alice.ctl("pub", s.room.Subject(), "pinned")
+	return []func() *Bus{withDisk, with("UNIBUS_TRUST", s.trustFile(0)), with("UNIBUS_KEY_STORE", keyStore)}
+}
+
+// trustFile pins the scene's room and bob's devices as they are now, and dates the room later by some time.
+func (s *scene) trustFile(later time.Duration) string {
+	events, hashes := s.roster(s.room)
+	anchor := len(events) - 1
+	for events[anchor].Op == v1.RosterOp_ROSTER_OP_ADD {
+		anchor--
+	}
+	room := map[string]any{
+		"subject":    s.room.Subject(),
+		"id":         hex.EncodeToString([]byte(s.room.id)),
+		"creation":   hashes[0],
+		"anchor":     hashes[anchor],
+		"signed":     s.room.protection == e2e.Signed,
+		"created_ms": events[0].CreatedMs + uint64(later.Milliseconds()),
+		"admins":     []signed.Hash{signed.HashOf(events[0].SubjectKeyFingerprint)},
+	}
+
+	devices := s.devicesOf(s.bob)
+	list := &v1.DeviceList{}
+	done(signed.Peek(devices.DeviceList, list))
+	bob := map[string]any{
+		"fingerprint":  signed.Sum(devices.UserKey),
+		"list_version": list.Version,
+		"list_hash":    signed.Sum(devices.DeviceList.Payload),
+	}
+	file := map[string]any{"format": "unibus.trust.v1", "rooms": []any{room}, "users": map[string]any{s.bob.name: bob}}
+	return string(ok(json.Marshal(file)))
+}
+
+// roster returns the events of a room with their hashes.
+func (s *scene) roster(room *Room) (events []*v1.RosterEvent, hashes []signed.Hash) {
+	request := &v1.ReadRosterRequest{Room: names.ByID(room.id)}
+	for _, entry := range ok(v1.NewRoomServiceClient(room.bus.conn).ReadRoster(s.ctx, request)).Entries {
+		e := &v1.RosterEvent{}
+		done(signed.Peek(entry.Event, e))
+		events = append(events, e)
+		hashes = append(hashes, signed.Sum(entry.Event.Payload))
+	}
+	return events, hashes
 }
 
 // attempt publishes under the current lies, and ends them.
@@ -203,18 +263,45 @@ func (s *scene) changeRoster() {
 
 // inventedRoster returns a roster that eve has signed for the id and the subject of the scene's room.
 func (s *scene) inventedRoster() []*v1.RosterEntry {
-	eve := s.eve.connect(s.T)
-	event, actor, err := eve.keys.SignEvent(&v1.RosterEvent{
-		RoomId:                []byte(s.room.id),
+	return []*v1.RosterEntry{inventCreation(s.eve.connect(s.T), []byte(s.room.id), s.room.Subject(), s.room.info.Policy)}
+}
+
+func inventCreation(creator *Bus, id []byte, subject string, policy *v1.RoomPolicy) *v1.RosterEntry {
+	event, actor, err := creator.keys.SignEvent(&v1.RosterEvent{
+		RoomId:                id,
 		Op:                    v1.RosterOp_ROSTER_OP_CREATE,
-		Subject:               s.room.Subject(),
-		SubjectUser:           s.eve.name,
-		SubjectKeyFingerprint: eve.identity.Device.UserKeyFingerprint,
+		Subject:               subject,
+		SubjectUser:           creator.User(),
+		SubjectKeyFingerprint: creator.identity.Device.UserKeyFingerprint,
 		Role:                  v1.RoomRole_ROOM_ROLE_ADMIN,
-		Policy:                s.room.info.Policy,
+		Policy:                policy,
 	})
 	done(err)
-	return []*v1.RosterEntry{{Event: event, Actor: actor}}
+	return &v1.RosterEntry{Event: event, Actor: actor}
+}
+
+// showCreation answers each question about a creation with an entry and with eve's certificates.
+func (s *scene) showCreation(entry func(genuine *v1.RosterEvent) *v1.RosterEntry) {
+	eve := s.eve.connect(s.T)
+	request := &v1.GetCertificatesRequest{Root: eve.root(), KeyFingerprint: eve.identity.Device.UserKeyFingerprint}
+	certificates := ok(v1.NewTrustServiceClient(eve.conn).GetCertificates(s.ctx, request))
+	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) {
+		genuine := &v1.RosterEvent{}
+		done(signed.Peek(answer.Creation.Event, genuine))
+		answer.Creation = entry(genuine)
+		answer.Creator = certificates
+	})
+}
+
+// disguise shows each room as an unsigned plaintext one that eve has created under a subject. Only a pin or a rule can
+// contradict that.
+func (s *scene) disguise(subject string) {
+	eve := s.eve.connect(s.T)
+	plaintext := &v1.RoomPolicy{Persist: true}
+	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy = plaintext })
+	s.showCreation(func(genuine *v1.RosterEvent) *v1.RosterEntry {
+		return inventCreation(eve, genuine.RoomId, subject, plaintext)
+	})
 }
 
 func isWrapped(puts []*v1.PutKeyringRequest, device []byte) bool {
@@ -274,7 +361,7 @@ func TestARevokedDeviceGetsNoKey(t *testing.T) {
 	message := s.said(s.alice, s.room, "to the laptop too")
 	known := s.keyringOf(message).Keyring
 	epoch := sealOf(message).Epoch
-	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+	s.bob.ctlExiting(3, "device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
 
 	// The node hides the epoch that the revocation began. Its state machine is honest, so only the requests tell.
 	tell(&s.liar, func(answer *v1.GetAudienceResponse) { answer.Epoch = epoch })
@@ -413,13 +500,14 @@ func TestLiesThatContradictPins(t *testing.T) {
 	// Each lie is told twice, because it must not change the pins.
 	for _, program := range slices.Repeat(s.pinned(), 2) {
 		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = invented })
+		s.showCreation(func(*v1.RosterEvent) *v1.RosterEntry { return invented[0] })
 		s.refuses(program(), "creation")
 		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:len(page.Entries)-1] })
 		tell(&s.liar, func(listed *v1.ListRestoresResponse) {
 			listed.Notices = []*v1.RestoreNotice{{History: 1, LostUntilMs: 1 << 60, Signatures: [][]byte{{1}}}}
 		})
 		s.refuses(program(), "lacks a change")
-		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
+		s.disguise(s.room.Subject())
 		s.refuses(program(), "the encrypted room")
 		ok(s.attempt(program()))
 	}
@@ -430,6 +518,8 @@ func TestARecreatedRoomIsAcceptedAndTheEarlierOneRefused(t *testing.T) {
 	earlier := s.room
 	bob := s.bob.connect(t)
 	ok(bob.Room(s.ctx, earlier.Subject()))
+	request := &v1.GetRoomCreationRequest{Room: names.ByID(earlier.id), Root: bob.root()}
+	creation := ok(v1.NewTrustServiceClient(bob.conn).GetRoomCreation(s.ctx, request))
 	done(earlier.RemoveMember(s.ctx, s.bob.name))
 	done(earlier.Remove(s.ctx))
 	s.room = s.create(earlier.Subject())
@@ -437,7 +527,8 @@ func TestARecreatedRoomIsAcceptedAndTheEarlierOneRefused(t *testing.T) {
 
 	for _, program := range s.pinned() {
 		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room = proto.CloneOf(earlier.info) })
-		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:min(len(page.Entries), 2)] })
+		s.replay(creation)
+		tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = page.Entries[:min(len(page.Entries), 3)] })
 		s.refuses(program(), "admin")
 		ok(s.attempt(program()))
 	}
@@ -480,7 +571,8 @@ func TestANodeHidesNoMemberOfTheRoster(t *testing.T) {
 	s := newScene(t)
 	tell(&s.liar, func(page *v1.ListMembersResponse) { page.Members = page.Members[:1] })
 	members := ok(ok(s.diskless().Room(s.ctx, s.room.Subject())).Members(s.ctx))
-	same(t, "members", slices.Equal(members, []Member{{s.alice.name, RoleAdmin}, {s.bob.name, RoleMember}}), true)
+	expected := []Member{{s.alice.name, RoleAdmin}, {s.bob.name, RoleMember}, {rootUser, RoleAdmin}}
+	same(t, "members", slices.Equal(members, expected), true)
 }
 
 func TestTheRulesOfATrustFileHold(t *testing.T) {
@@ -492,7 +584,7 @@ func TestTheRulesOfATrustFileHold(t *testing.T) {
 	later := unique("team.r")
 	fails(t, errorOf(connect(t).EnsureRoom(s.ctx, later)), ErrForbidden, "only other users")
 	fails(t, errorOf(connect(t).Room(s.ctx, later)), ErrRoomNotFound, "")
-	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
+	s.disguise(s.room.Subject())
 	s.refuses(connect(t, s.option()), "requires encryption")
 
 	t.Setenv("UNIBUS_TRUST", head+`"cluster": "`+strings.Repeat("0", 32)+`"}`)
@@ -551,13 +643,15 @@ func TestLiesAboutASignedRoom(t *testing.T) {
 	stripped := altered(s.said(s.bob, s.room, "1.4.2"), func(e *e2e.Entry) { e.Message.Headers = nil })
 	plain := s.create(unique("team.r"), Plaintext())
 	for _, program := range s.pinned() {
+		s.disguise(s.room.Subject())
 		redirected := altered(stripped, func(e *e2e.Entry) { e.Room = plain.id })
 		fails(t, errorOf(program().keys.NewReader().Open(s.ctx, redirected)), ErrCorrupt, "the signed room")
-		tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Sign = false })
 		fails(t, errorOf(program().keys.NewReader().Open(s.ctx, stripped)), ErrCorrupt, "the signed room")
 		s.beHonest()
 	}
 
 	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Sign = false })
+	s.refuses(s.diskless(), "created signed")
+	s.disguise(s.room.Subject())
 	fails(t, errorOf(s.attempt(s.diskless())), ErrInvalid, "signature")
 }

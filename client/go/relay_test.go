@@ -406,15 +406,15 @@ func publishSecret(ctx context.Context, room *Room, to target) error {
 	return errorOf(room.Publish(ctx, to.secret()))
 }
 
-// trial lies to the service of a rooted scene during one operation.
+// trial lies to the service of an isolated scene during one operation.
 type trial struct {
-	*rootedScene
+	*isolatedScene
 	operation
 	// owners names the user of each device id, stand-in id and fingerprint, apart from eve's.
 	owners map[string]string
 }
 
-func (s *rootedScene) ownersOfKeys() map[string]string {
+func (s *isolatedScene) ownersOfKeys() map[string]string {
 	owners := map[string]string{}
 	for _, name := range []string{s.admin.User(), rootUser, s.alice.name, s.bob.name} {
 		shown := s.devicesOf(user{name: name})
@@ -508,6 +508,11 @@ func (c trial) judge(requests []proto.Message, to target) error {
 			if !c.isAsked(e, to) {
 				return fmt.Errorf("the program has signed %v", e)
 			}
+			if creation, _ := request.(*v1.CreateRoomRequest); creation.GetSpareAdmin() != nil {
+				if done(signed.Peek(creation.SpareAdmin, e)); !c.isAsked(e, to) {
+					return fmt.Errorf("the program has signed %v", e)
+				}
+			}
 		case interface{ GetWraps() []*v1.Wrap }:
 			for _, wrap := range request.GetWraps() {
 				owner := c.owners[string(wrap.To.DeviceId)]
@@ -563,7 +568,7 @@ func (c trial) tellLies(t *testing.T, offset int) {
 }
 
 func TestNoLieOfANodeChoosesAReader(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	s.ctx = t.Context()
 	owners := s.ownersOfKeys()
 	var running sync.WaitGroup

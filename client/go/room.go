@@ -106,9 +106,8 @@ func checkName(kind, name string) error {
 
 // AddMember adds a user, and gives them the encryption keys of the room's [State], and those of earlier messages if
 // the room shares its history or is a work queue. It logs how many earlier messages stay closed.
-// A user whom this device knows is added with the known key, so that a node cannot
-// substitute another one. With a root in the credentials, the error is [ErrForbidden] unless the key is certified for
-// that user, or was compared with unibusctl.
+// The error is [ErrForbidden] unless the user's key is certified, or was compared with unibusctl, so that a node cannot
+// substitute another one.
 //
 // A user who already is a member with this role is given those keys too, so repeating a failed call completes it.
 // The error is [ErrAlreadyExists] if the member has another role or another user key.
@@ -170,7 +169,8 @@ func (r *Room) ensureMember(ctx context.Context, e *v1.RosterEvent) error {
 	return nil
 }
 
-// RemoveMember removes a user, who can neither read nor publish from then on.
+// RemoveMember removes a user, who can neither read nor publish from then on. In an encrypted or signed room, a person's
+// device that cannot save the removal in its key store makes it, and returns an error.
 func (r *Room) RemoveMember(ctx context.Context, user string) error {
 	if err := checkName("user", user); err != nil {
 		return err
@@ -240,6 +240,15 @@ func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
 	entry := &v1.RosterEntry{Event: event, Actor: actor, Sequence: answer.Sequence}
 	if err := r.bus.keys.NoteChange(ctx, r.id, entry); err != nil && !(endsAccess && fault.IsGone(err)) {
 		return fault.Uncertain(err)
+	}
+	if e.Op != v1.RosterOp_ROSTER_OP_REMOVE {
+		return nil
+	}
+
+	if err := r.bus.keys.CheckRemovalSaved(); err != nil {
+		unsaved := fault.Uncertain(err)
+		unsaved.Message = "the nodes have stored the change, but this device could not pin it: " + unsaved.Message
+		return unsaved
 	}
 	return nil
 }

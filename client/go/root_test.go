@@ -20,18 +20,19 @@ import (
 
 const rootUser = "recovery"
 
-// rootedScene has a cluster of its own, with a root. Its room belongs to the admin, and no bundle pins it.
-type rootedScene struct {
+// isolatedScene has a cluster of its own, in which only the admin is entitled to create rooms. Its room belongs to
+// the admin.
+type isolatedScene struct {
 	*scene
 	admin *Bus
 }
 
-func newRootedScene(t *testing.T) *rootedScene {
+func newIsolatedScene(t *testing.T) *isolatedScene {
 	home := t.TempDir()
 	t.Setenv("HOME", home)
 	t.Setenv("UNIBUS_KEY_STORE", "memory")
-	t.Cleanup(ok(startNode(home, "--root")))
-	s := &rootedScene{&scene{T: t, ctx: limited(t)}, connect(t)}
+	t.Cleanup(ok(startNode(home)))
+	s := &isolatedScene{&scene{T: t, ctx: limited(t)}, connect(t)}
 	s.alice = newUser("alice")
 	s.bob = newUser("bob")
 	s.eve = newUser("eve")
@@ -39,15 +40,17 @@ func newRootedScene(t *testing.T) *rootedScene {
 	return s
 }
 
+func (b *Bus) root() []byte { return ok(b.keys.FindRoot(context.Background()))[:] }
+
 // roomOf creates a room with alice as a second admin.
-func (s *rootedScene) roomOf(creator *Bus, subject string, options ...RoomOption) *Room {
+func (s *isolatedScene) roomOf(creator *Bus, subject string, options ...RoomOption) *Room {
 	room := ok(creator.EnsureRoom(s.ctx, subject, options...))
 	done(room.AddMember(s.ctx, s.alice.name, RoleAdmin))
 	return room
 }
 
 func TestAServiceUsesOnlyTheRoomsOfEntitledCreators(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	alice := s.diskless()
 	eve := s.eve.connect(t)
 	ok(s.attempt(alice))
@@ -70,7 +73,7 @@ func TestAServiceUsesOnlyTheRoomsOfEntitledCreators(t *testing.T) {
 }
 
 func TestTheCertificateOfARoomCoversNoOtherRoom(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	eve := s.eve.connect(t)
 	s.roomOf(eve, "cards", Plaintext())
 	alice := s.diskless()
@@ -90,7 +93,7 @@ func TestTheCertificateOfARoomCoversNoOtherRoom(t *testing.T) {
 }
 
 func TestAStrangersRoomHoldsUpNoReaderOfAFilter(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	ok(s.roomOf(s.eve.connect(t), "team.a").Publish(s.ctx, []byte("planted")))
 	ok(s.room.Publish(s.ctx, []byte("genuine")))
 
@@ -111,7 +114,7 @@ func TestAStrangersRoomHoldsUpNoReaderOfAFilter(t *testing.T) {
 }
 
 func TestLiesAboutCreatorsAndCertificates(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
 	s.refuses(s.diskless(), "created encrypted")
 	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { a.Creator.Paths[0].Links[0].Certificate.Signatures = nil })
@@ -138,8 +141,8 @@ func TestLiesAboutCreatorsAndCertificates(t *testing.T) {
 	fails(t, errorOf(Connect(s.ctx)), ErrInvalid, "UNIBUS_TRUST_ROOT")
 }
 
-func TestARootCostsAFirstPublishOneRequest(t *testing.T) {
-	s := newRootedScene(t)
+func TestCertificatesCostAFirstPublishOneRequest(t *testing.T) {
+	s := newIsolatedScene(t)
 	counted := &relay{}
 	ok(s.attempt(s.alice.connect(t, counted.option())))
 	var asked []proto.Message
@@ -149,12 +152,12 @@ func TestARootCostsAFirstPublishOneRequest(t *testing.T) {
 		}
 	}
 	same(t, "requests about certificates", len(asked), 1)
-	wanted := &v1.GetRoomCreationRequest{Room: names.ByID(s.room.id), Root: s.admin.keys.Root()}
+	wanted := &v1.GetRoomCreationRequest{Room: names.ByID(s.room.id), Root: s.admin.root()}
 	same(t, "the request is for the creation", proto.Equal(asked[0], wanted), true)
 }
 
 func TestNewRoomsGetTheSpareAdminUnlessTheyArePrivate(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	hasSpare := func(subject string, options ...RoomOption) bool {
 		room := ok(s.diskless().EnsureRoom(s.ctx, subject, options...))
 		return slices.Contains(ok(room.Members(s.ctx)), Member{rootUser, RoleAdmin})
@@ -171,11 +174,43 @@ func TestNewRoomsGetTheSpareAdminUnlessTheyArePrivate(t *testing.T) {
 	defer cancel()
 	tell(&s.liar, func(*v1.CreateRoomResponse) { cancel() })
 	fails(t, errorOf(s.diskless().EnsureRoom(interrupted, "own.interrupted")), ErrCancelled, "")
-	same(t, "after an interruption", hasSpare("own.interrupted"), true)
+	room := ok(s.diskless().Room(s.ctx, "own.interrupted"))
+	same(t, "after an interruption", slices.Contains(ok(room.Members(s.ctx)), Member{rootUser, RoleAdmin}), true)
+	same(t, "the first sequence", ok(room.Publish(s.ctx, nil)).Sequence, 1)
+}
+
+func TestAPersonEnsuresOnlyTheRoomOfAnEntitledCreator(t *testing.T) {
+	s := newIsolatedScene(t)
+	eve := s.eve.connect(t)
+	for subject, options := range map[string][]RoomOption{"ops.secrets": nil, "ops.plain": {Plaintext()}} {
+		done(s.roomOf(eve, subject, options...).AddMember(s.ctx, s.admin.User(), RoleMember))
+		ok(s.admin.Room(s.ctx, subject))
+
+		fails(t, errorOf(s.admin.EnsureRoom(s.ctx, subject, options...)), ErrForbidden, "trust room "+subject)
+		user{}.ctl("trust", "room", subject, "--yes")
+		ok(s.admin.EnsureRoom(s.ctx, subject, options...))
+	}
+}
+
+func TestAPersonRefusesAStrangersRoomUnderASubjectThatWasEncrypted(t *testing.T) {
+	s := newIsolatedScene(t)
+	subject := s.room.Subject()
+	replace := func(room *Room, by user) *Room {
+		done(room.Remove(s.ctx))
+		next := ok(by.connect(t).EnsureRoom(s.ctx, subject))
+		done(next.AddMember(s.ctx, s.admin.User(), RoleMember))
+		return next
+	}
+
+	ofEve := replace(s.room, s.eve)
+	fails(t, errorOf(s.admin.Room(s.ctx, subject)), ErrForbidden, "trust room "+subject)
+	// Alice has been an admin of the first room.
+	replace(ofEve, s.alice)
+	ok(s.admin.Room(s.ctx, subject))
 }
 
 func TestAnInvitedMemberReadsWhatGoHasWrittenMeanwhile(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	room := s.roomOf(s.admin, "team.wiki", ShareHistory())
 	token := filepath.Join(t.TempDir(), "token")
 	done(os.WriteFile(token, []byte(user{}.ctl("user", "invite", "dana", "--room", "team.wiki")), 0o600))
@@ -187,12 +222,12 @@ func TestAnInvitedMemberReadsWhatGoHasWrittenMeanwhile(t *testing.T) {
 	joined := ok(connect(t, Profile("dana")).Room(s.ctx, room.Subject()))
 	same(t, "history", texts(t, joined), "news")
 	same(t, "value", string(ok(ok(ok(joined.State(s.ctx)).Get(s.ctx, "key")).Value())), "value")
-	same(t, "root", hex.EncodeToString(joined.bus.keys.Root()), hex.EncodeToString(s.admin.keys.Root()))
+	same(t, "root", hex.EncodeToString(joined.bus.root()), hex.EncodeToString(s.admin.root()))
 	done(s.room.AddMember(s.ctx, "dana", RoleReader))
 }
 
 func TestARotatedServiceGoesOnWithoutTheUserKey(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	t.Chdir(t.TempDir())
 	deployed := func() *Bus { return connect(t, Credentials(string(ok(os.ReadFile("billing.credentials"))))) }
 	user{}.ctl("service", "new", "billing", "--keeper", "billing.keeper")
@@ -228,7 +263,7 @@ func TestARotatedServiceGoesOnWithoutTheUserKey(t *testing.T) {
 }
 
 func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	alice := s.diskless()
 	room := ok(alice.Room(s.ctx, s.room.Subject()))
 	done(room.AddMember(s.ctx, s.bob.name, RoleMember))
@@ -236,7 +271,7 @@ func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
 	done(room.RemoveMember(s.ctx, s.bob.name))
 	earlier := s.devicesOf(s.bob).UserKey
 	fingerprint := signed.Sum(earlier)
-	request := &v1.GetCertificatesRequest{Root: alice.keys.Root(), KeyFingerprint: fingerprint[:]}
+	request := &v1.GetCertificatesRequest{Root: alice.root(), KeyFingerprint: fingerprint[:]}
 	earlierPaths := ok(v1.NewTrustServiceClient(s.admin.conn).GetCertificates(s.ctx, request)).Paths
 	t.Chdir(t.TempDir())
 	user{}.ctl("identity", "new", s.bob.name)
@@ -256,7 +291,7 @@ func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
 }
 
 func TestACertifiedGuestIsVerified(t *testing.T) {
-	s := newRootedScene(t)
+	s := newIsolatedScene(t)
 	user{}.ctl("room", "create", "drop", "--guests")
 	user{}.ctl("room", "member", "add", "drop", s.alice.name)
 	user{}.ctl("grant", "add", s.bob.name, "publish", "drop")

@@ -3,60 +3,46 @@ package unibus
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 
 	"unibus/internal/fault"
+	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
 
-func (r *Room) spareAdminEvent(user string) *v1.RosterEvent {
-	return &v1.RosterEvent{
-		Op:                    v1.RosterOp_ROSTER_OP_ADD,
-		SubjectUser:           user,
-		SubjectKeyFingerprint: r.bus.keys.Root(),
-		Role:                  v1.RoomRole_ROOM_ROLE_ADMIN,
-	}
-}
-
-// addSpareAdmin adds the root to a room that this program has just created.
-func (r *Room) addSpareAdmin(ctx context.Context, user string) error {
-	err := r.ensureMember(ctx, r.spareAdminEvent(user))
-	if err == nil {
-		return nil
-	}
-	failed := fault.Uncertain(err)
-	const problem = "room %s was created, but may lack its spare admin %s: %s"
-	failed.Message = fmt.Sprintf(problem, r.Subject(), user, failed.Message)
-	return fault.Advise(failed, "repeat the call")
-}
-
-// completeCreation adds the root to a room whose creator was interrupted before that step. The event follows the
-// creation itself, so it cannot overrule an admin who has removed the root.
-func (r *Room) completeCreation(ctx context.Context) error {
-	creation, err := r.bus.keys.AwaitsSpareAdmin(ctx, r.Subject(), r.id)
-	if creation == nil {
-		return err
-	}
-	user, err := r.bus.keys.SpareAdmin(ctx, r.Subject())
-	if user == "" {
-		return err
+// signCreation returns the request that creates a room, and adds the spare admin in the same step if the room gets one.
+func (b *Bus) signCreation(ctx context.Context, creation *v1.RosterEvent, isPrivate bool) (*v1.CreateRoomRequest, error) {
+	var spare *v1.RosterEvent
+	var err error
+	if isPrivate {
+		creation.SpareAdmin = new(false)
+	} else if spare, err = b.keys.SpareAdmin(ctx, creation.Subject); err != nil {
+		return nil, err
+	} else if spare != nil {
+		creation.SpareAdmin = new(true)
 	}
 
-	e := r.spareAdminEvent(user)
-	e.Height = 1
-	e.PreviousHash = creation
-	if err := r.appendEvent(ctx, e); !errors.Is(err, fault.SequenceMismatch) {
-		return err
+	request := &v1.CreateRoomRequest{}
+	if request.Event, request.Actor, err = b.keys.SignEvent(creation); err != nil || spare == nil {
+		return request, err
 	}
-	return nil
+	previous := signed.Sum(request.Event.Payload)
+	spare.RoomId = creation.RoomId
+	spare.Height = 1
+	spare.PreviousHash = previous[:]
+	request.SpareAdmin, _, err = b.keys.SignEvent(spare)
+	return request, err
 }
 
 // checkPrivate refuses an existing room that the root can read.
 func (r *Room) checkPrivate(ctx context.Context) error {
+	root, err := r.bus.keys.FindRoot(ctx)
+	if root == nil {
+		return err
+	}
 	members, err := r.listMembers(ctx)
 	for _, member := range members {
-		if member.User != r.bus.User() && bytes.Equal(member.KeyFingerprint, r.bus.keys.Root()) {
+		if member.User != r.bus.User() && bytes.Equal(member.KeyFingerprint, root[:]) {
 			const problem = "ensure room %s: found the spare admin %s among its members, expected a private room"
 			remedy := fmt.Sprintf("an admin of the room can run: unibusctl room member remove %s %s", r.Subject(), member.User)
 			return fault.Advise(fault.New(fault.AlreadyExists, problem, r.Subject(), member.User), remedy)

@@ -3,13 +3,9 @@ package unibus
 // These tests misstate the node's time, as chaos/tests/sdk/signed_times.rs does for the Rust SDK.
 
 import (
-	"encoding/json"
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"unibus/internal/names"
 	v1 "unibus/v1"
 )
 
@@ -19,17 +15,6 @@ func (s *scene) misdate(program *Bus, by time.Duration) {
 	falseMs := func() uint64 { return uint64(time.Now().Add(by).UnixMilli()) }
 	program.conn.SetClock(falseMs())
 	tell(&s.liar, func(challenge *v1.ChallengeResponse) { challenge.NowMs = falseMs() })
-}
-
-// eventTimes returns the signed times of a room's roster events.
-func (s *scene) eventTimes(room *Room) (times []uint64) {
-	request := &v1.ReadRosterRequest{Room: names.ByID(room.id)}
-	for _, entry := range ok(v1.NewRoomServiceClient(room.bus.conn).ReadRoster(s.ctx, request)).Entries {
-		e := &v1.RosterEvent{}
-		done(proto.Unmarshal(entry.Event.Payload, e))
-		times = append(times, e.CreatedMs)
-	}
-	return times
 }
 
 func isSince(began time.Time, timeMs uint64) bool {
@@ -47,27 +32,24 @@ func TestRosterEventsStateTheTimeOfTheDevice(t *testing.T) {
 		done(room.AddMember(s.ctx, s.bob.name, RoleMember))
 
 		s.beHonest()
-		times := s.eventTimes(room)
-		same(t, "creation", isSince(began, times[0]), true)
-		same(t, "new member", isSince(began, times[len(times)-1]), true)
+		events, _ := s.roster(room)
+		same(t, "creation", isSince(began, events[0].CreatedMs), true)
+		same(t, "new member", isSince(began, events[len(events)-1].CreatedMs), true)
 	}
 }
 
 func TestAnEncryptedRoomIsDatedAfterThePinnedOne(t *testing.T) {
 	s := newScene(t)
-	var trust map[string]any
-	done(json.Unmarshal([]byte(s.alice.ctl("trust", "export")), &trust))
-	pinnedMs := uint64(time.Now().Add(time.Hour).UnixMilli())
-	for _, pinned := range trust["rooms"].([]any) {
-		pinned.(map[string]any)["created_ms"] = pinnedMs
-	}
+	pinned, _ := s.roster(s.room)
+	trust := s.trustFile(time.Hour)
 	done(s.room.Remove(s.ctx))
 	t.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
-	t.Setenv("UNIBUS_TRUST", string(ok(json.Marshal(trust))))
+	t.Setenv("UNIBUS_TRUST", trust)
 
 	room := ok(connect(t).EnsureRoom(s.ctx, s.room.Subject()))
 
-	same(t, "creation", s.eventTimes(room)[0], pinnedMs+1)
+	events, _ := s.roster(room)
+	same(t, "creation", events[0].CreatedMs, pinned[0].CreatedMs+uint64(time.Hour.Milliseconds())+1)
 }
 
 func TestANodeCannotDateASignedScheduleBack(t *testing.T) {

@@ -183,8 +183,8 @@ impl Drop for DevCluster {
     }
 }
 
-/// A cluster of one node in a temporary directory. It ends when it is dropped or when this process ends, even by SIGKILL.
-/// Its methods block.
+/// A cluster of one node with a root of trust, in a temporary directory. It ends when it is dropped or when this
+/// process ends, even by SIGKILL. Its methods block.
 pub struct TestCluster {
     dev: DevCluster,
     admin: CredentialBundle,
@@ -264,7 +264,8 @@ impl Description {
     }
 }
 
-/// The users and subjects of one test. Its users are not admins, and may create rooms under its prefix.
+/// The users and subjects of one test. Its users are certified services, and no admins. They are entitled to create
+/// rooms under its prefix, so they refuse each other's rooms elsewhere, as they would in production.
 pub struct Sandbox {
     admin: CredentialBundle,
     prefix: String,

@@ -170,7 +170,8 @@ pub const ROOM_IDS_MAX: u64 = 25_000_000;
 /// Reserved message number with which a client asks for the state of a producer. The request stores nothing, and the
 /// answer is `OUT_OF_ORDER` with the next expected number, or `UNKNOWN_PRODUCER`.
 pub const PRODUCER_QUESTION: u64 = 1 << 62;
-/// Maximum number of entries in the audit log. The oldest entries are deleted first.
+/// Maximum number of entries in the audit log. The oldest entries are deleted first. The removals of rooms by ordinary
+/// users are counted separately, with the same limit.
 pub const AUDIT_ENTRIES_MAX: u64 = 100_000;
 /// Time for which the signed roster of a removed room is kept, so that members who were away can verify the removal.
 pub const REMOVED_ROOM_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);

@@ -225,6 +225,11 @@ fn fields_of_level_6() {
     check("publish-group-ttl", &log::PublishGroup { ttl_ms: 600_000, ..ex::publish_group() });
     check("row-span-expires", &row::SpanRow { expires_ms: ex::AT, ..ex::span_row() });
     check("row-room-expired", &row::RoomRow { ttl_ms: 600_000, expired: 1, ..ex::room_row() });
+    let room = row::RoomRow { ids_since_ms: ex::AT, spare_admin_at_creation: true, ..Default::default() };
+    check("row-room-spare-admin", &room);
+    check("row-directory-spare-admin", &row::DirectoryRow { spare_admin: Some(ex::signed()), ..Default::default() });
+    check("row-audit-member", &row::AuditRow { entry: None, is_of_member: true });
+    check("row-group-audit-members", &row::GroupRow { audit_member_entries: 2, ..Default::default() });
     check("row-room-until-acked", &row::RoomRow { until_acked: true, ..ex::room_row() });
     check("roster-event-until-acked", &v1::RosterEvent { until_acked: Some(false), ..ex::roster_event() });
 }
@@ -442,7 +447,7 @@ fn every_row() {
     check("row-room-retained", &ex::retained_room_row());
     check("row-span", &ex::span_row());
     check("row-access", &ex::access_row());
-    check("row-audit", &row::AuditRow { entry: Some(ex::audit_entry()) });
+    check("row-audit", &row::AuditRow { entry: Some(ex::audit_entry()), is_of_member: false });
     check("row-group-audit", &row::GroupRow { audit_entries: 2, audit_hash: ex::hash(3), ..group.clone() });
     check("row-group-revocations", &row::GroupRow { revocations: 5, ..group.clone() });
     check("row-group-recoveries", &row::GroupRow { recoveries: 1, ..group.clone() });

@@ -1,5 +1,5 @@
 //! `unibus-node admin add`: adds the first admin of a cluster, through the local socket of one of its nodes. `dev` also
-//! uses these functions, to add its admin and to get the status of its nodes.
+//! uses these functions, to add its admin, to look up its root and to get the status of its nodes.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io;
@@ -9,19 +9,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
-use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Response, Status};
 use unibus_host::files::PublicCard;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
+use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{
-    AddUserRequest, AddUserResponse, GetStatusRequest, GetStatusResponse, GetUserRequest, Signed, User, UserRole,
-    UserStatus,
+    AddUserRequest, AddUserResponse, ClusterRoot, GetCertificatesRequest, GetCertificatesResponse, GetStatusRequest,
+    GetStatusResponse, GetUserRequest, Signed, User, UserRole, UserStatus,
 };
 use unibus_raft_store::env::Rng;
 
 use super::args::AdminAdd;
+use super::install::ROOT_FILE;
 use crate::env::SystemRng;
 use crate::env::listen::SOCKET_NAME;
 use crate::setup::bundle;
@@ -38,7 +40,8 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     let overrides = config::own_overrides().map_err(|error| error.to_string())?;
     let file = config::load(&args.config, &overrides).map_err(|error| error.to_string())?;
     let folder = args.config.parent().unwrap_or(Path::new(""));
-    let answer = add_admin(&folder.join(&file.data_dir).join(SOCKET_NAME), &card, None).await?;
+    let socket = folder.join(&file.data_dir).join(SOCKET_NAME);
+    let answer = add_admin(&socket, &card, None).await?;
     let user = answer.user.unwrap_or_default();
     if user.role() != UserRole::Admin || user.status() != UserStatus::Active {
         return Err(format!(
@@ -49,21 +52,30 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     }
     let what = if answer.created { "is an admin of the cluster now" } else { "was an admin already" };
     println!("{} {what}, key {}", card.handle, card.fingerprint());
-    eprintln!("{}", describe_next_steps(&card, &args.config, &file));
+    let has_root = find_root(&socket).await?.is_some();
+    eprintln!("{}", describe_next_steps(&card, &args.config, &file, has_root));
     Ok(())
 }
 
-fn describe_next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> String {
+fn describe_next_steps(card: &PublicCard, config: &Path, file: &NodeFile, has_root: bool) -> String {
+    let handle = &card.handle;
     let ca = match bundle::containing(config) {
         Some(_) => Path::new("plan").join(&file.name).join(&file.tls.client_ca),
         None => config.with_file_name(&file.tls.client_ca),
     };
     let nodes: Vec<String> = file.cluster.node.iter().map(|node| format!("--node {}", node.client)).collect();
+    let certification = match has_root {
+        false => format!("  unibusctl --profile {handle} trust init"),
+        true => format!(
+            "Before {handle} can add users or create rooms, a certified admin runs `unibusctl trust init --user \
+             {handle}`.\nIf there is none, run that with UNIBUS_CREDENTIALS_FILE={ROOT_FILE}. If that file is lost \
+             too, {handle} runs `unibusctl trust init --replace`."
+        ),
+    };
     format!(
-        "next, on the machine that has {0}.identity and a copy of {1}, run:\n  \
-         unibusctl profile add {0} --identity {0}.identity --ca {2} {3}\n  \
-         unibusctl --profile {0} status",
-        card.handle,
+        "next, on the machine that has {handle}.identity and a copy of {}, run:\n  \
+         unibusctl profile add {handle} --identity {handle}.identity --ca {} {}\n  \
+         unibusctl --profile {handle} status\n{certification}",
         ca.display(),
         file.tls.client_ca.file_name().unwrap_or_default().display(),
         nodes.join(" "),
@@ -72,20 +84,34 @@ fn describe_next_steps(card: &PublicCard, config: &Path, file: &NodeFile) -> Str
 
 /// Looks up a user through a node's local socket; `None` if there is none with this handle.
 pub(crate) async fn find_user(socket: &Path, handle: &Handle) -> Result<Option<User>, String> {
-    let begun = tokio::time::Instant::now();
-    let mut client = UserServiceClient::new(channel(socket));
-    loop {
-        match client.get_user(GetUserRequest { handle: handle.to_string() }).await {
-            Ok(answer) => return Ok(answer.into_inner().user),
-            Err(status) if status.code() == tonic::Code::NotFound => return Ok(None),
-            Err(status) if is_transient(&status) && begun.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(RETRY_PAUSE).await
-            }
-            Err(status) => {
-                return Err(format!("look up user {handle} through {}: {}", socket.display(), status.message()));
-            }
-        }
+    let request = GetUserRequest { handle: handle.to_string() };
+    let call = |channel: Channel, request: GetUserRequest| async move {
+        UserServiceClient::new(channel).get_user(request).await
+    };
+    match call_with_retries(socket, request, call).await {
+        Ok(answer) => Ok(answer.user),
+        Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
+        Err(status) => Err(format!("look up user {handle} through {}: {}", socket.display(), status.message())),
     }
+}
+
+/// Looks up the cluster's root of trust through a node's local socket; `None` if it has none.
+pub(crate) async fn find_root(socket: &Path) -> Result<Option<ClusterRoot>, String> {
+    Ok(get_certificates(socket, GetCertificatesRequest::default()).await?.root)
+}
+
+/// Returns true if the node at the local `socket` has a certificate under `root` for the user key with this fingerprint.
+pub(crate) async fn is_certified(socket: &Path, root: &ClusterRoot, key: [u8; 32]) -> Result<bool, String> {
+    let request = GetCertificatesRequest { root: root.fingerprint.clone(), key_fingerprint: key.to_vec().into() };
+    Ok(!get_certificates(socket, request).await?.paths.is_empty())
+}
+
+async fn get_certificates(socket: &Path, request: GetCertificatesRequest) -> Result<GetCertificatesResponse, String> {
+    let call = |channel: Channel, request: GetCertificatesRequest| async move {
+        TrustServiceClient::new(channel).get_certificates(request).await
+    };
+    let answer = call_with_retries(socket, request, call).await;
+    answer.map_err(|status| format!("look up the root of trust through {}: {}", socket.display(), status.message()))
 }
 
 /// Adds an admin through a node's local socket. `devices` holds the signed device list and device bundles; without it,
@@ -107,20 +133,29 @@ pub(crate) async fn add_admin(
         device_list,
         bundles: bundles.unwrap_or_default(),
     };
+    let call = |channel: Channel, request: AddUserRequest| async move {
+        UserServiceClient::new(channel).add_user(request).await
+    };
+    call_with_retries(socket, request, call).await.map_err(|status| {
+        let hint = if is_transient(&status) { "; a new cluster forms once all its nodes run" } else { "" };
+        format!("add admin {} through {}: {}{hint}", card.handle, socket.display(), status.message())
+    })
+}
+
+/// Makes a call to the node at the local `socket`, and repeats it after transient errors for up to [`RETRY_TIMEOUT`].
+async fn call_with_retries<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+    socket: &Path,
+    request: Q,
+    call: impl Fn(Channel, Q) -> F,
+) -> Result<A, Status> {
     let begun = tokio::time::Instant::now();
-    let mut client = UserServiceClient::new(channel(socket));
+    let channel = channel(socket);
     loop {
-        match client.add_user(request.clone()).await {
-            Ok(answer) => return Ok(answer.into_inner()),
-            Err(status) if is_transient(&status) && begun.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(RETRY_PAUSE).await
-            }
-            Err(status) => {
-                let (socket, why) = (socket.display(), status.message());
-                let hint = if is_transient(&status) { "; a new cluster forms once all its nodes run" } else { "" };
-                return Err(format!("add admin {} through {socket}: {why}{hint}", card.handle));
-            }
+        match call(channel.clone(), request.clone()).await {
+            Err(status) if is_transient(&status) && begun.elapsed() < RETRY_TIMEOUT => {}
+            answer => return answer.map(Response::into_inner),
         }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -130,7 +165,7 @@ pub(crate) async fn add_admin(
 /// The reason why the node did not answer.
 pub async fn status(socket: &Path) -> Result<GetStatusResponse, String> {
     let answer = ClusterServiceClient::new(channel(socket)).get_status(GetStatusRequest {}).await;
-    answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+    answer.map(Response::into_inner).map_err(|status| status.message().to_owned())
 }
 
 /// Returns true if a retry may succeed, because an election may be under way or the response was lost. The request id

@@ -39,8 +39,8 @@ Once the cluster is running, check it with: unibusctl status";
 /// The commands of `unibus-node`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a three-node cluster on this machine for development, and set up an admin user and a unibusctl profile named
-    /// "dev" to connect to it
+    /// Run a three-node cluster on this machine for development, with an admin user, a root of trust, and a unibusctl
+    /// profile named "dev" to connect to it
     Dev {
         #[allow(missing_docs)]
         #[command(flatten)]
@@ -86,8 +86,9 @@ pub enum Command {
 /// profile and the folder with the cluster's keys, called the plan. It then starts the nodes, and sets up the root of
 /// trust.
 ///
-/// Later runs send renewed certificates and changed settings, add and move nodes, and set up rebuilt hosts and
-/// restored clusters. You can interrupt the command and repeat it. It never forms a cluster a second time.
+/// Later runs send renewed certificates and changed settings, add and move nodes, set up rebuilt hosts and
+/// restored clusters, and run `unibusctl trust init` for a cluster without a root. You can interrupt the command and
+/// repeat it. It never forms a cluster a second time.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   unibus-node install cluster.toml --admin alice
@@ -106,7 +107,7 @@ pub struct Install {
     /// the command stops there. Deploy it, and repeat the command, which then waits for the nodes and finishes
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
-    /// Add and move nodes without asking for confirmation
+    /// Add and move nodes, and create a missing root, without asking for confirmation
     #[arg(long)]
     pub yes: bool,
 }
@@ -158,8 +159,8 @@ pub struct AdminAdd {
 /// Arguments of `dev` and `demo`.
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Directory for the nodes' configuration and data. If it holds a cluster from an earlier run, that cluster is
-    /// started again with its data
+    /// Directory for the nodes' configuration and data, the admin's identity, and the root's recovery.credentials. If it
+    /// holds a cluster from an earlier run, that cluster is started again with its data
     #[arg(long, default_value = "./unibus-dev")]
     pub dir: PathBuf,
     /// Delete the cluster with all its messages, users and keys, and start an empty one. Other files in --dir are kept
@@ -184,10 +185,6 @@ pub struct DevOptions {
     /// answer each with one line of JSON when it is done. Shut the cluster down when standard input ends
     #[arg(long, requires = "json")]
     pub control: bool,
-    /// Also set up a root of trust with a spare admin, unless the admin already has a root. This runs `unibusctl trust
-    /// init --yes`, which writes recovery.credentials into the cluster's directory
-    #[arg(long)]
-    pub root: bool,
 }
 
 /// Options that take a node's configuration from a node bundle instead of a `node.toml`.

@@ -2,9 +2,10 @@
 //! logic.
 #![allow(clippy::disallowed_methods)] // A tool for operators: processes and the environment.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fs};
+use std::{env, fs, io};
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -47,6 +48,8 @@ pub(super) struct ClusterView {
     pub members: Vec<Member>,
     pub statuses: Vec<NodeStatus>,
     pub problems: Vec<String>,
+    /// True if the cluster reports that it has no root of trust.
+    pub lacks_root: bool,
 }
 
 /// The parts of a node's entry in `unibusctl status --json` that a plan needs.
@@ -98,6 +101,17 @@ impl Ctl {
         self.attempt(arguments).map_err(|reported| reported.message)
     }
 
+    /// Runs a command that may ask the operator questions. All its output goes to standard error.
+    pub fn run_in_terminal(&self, arguments: &[&str]) -> Result<(), String> {
+        let mut command = Command::new(&self.program);
+        command.args(["--profile", &self.profile_name]).args(arguments).stdout(io::stderr());
+        match command.status() {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(format!("{CLI_PROGRAM_NAME} ended with {status}, for the reason above")),
+            Err(error) => Err(format!("run {}: {error}", self.program.display())),
+        }
+    }
+
     fn attempt(&self, arguments: &[&str]) -> Result<String, Reported> {
         let uncoded = |message: String| Reported { message, ..Reported::default() };
         let mut command = Command::new(&self.program);
@@ -140,6 +154,11 @@ impl Ctl {
             cluster_id: String,
             nodes: Vec<NodeStatus>,
             problems: Vec<String>,
+            attention: Option<Attention>,
+        }
+        #[derive(Deserialize)]
+        struct Attention {
+            totals: BTreeMap<String, u64>,
         }
         #[derive(Deserialize)]
         struct List {
@@ -156,7 +175,8 @@ impl Ctl {
         if members.iter().all(|member| ledger.is_before_restore(NodeId(member.node_id))) {
             return Err("the nodes that answer are from before the restore that wrote this plan".into());
         }
-        Ok(ClusterView { members, statuses: status.nodes, problems: status.problems })
+        let lacks_root = status.attention.is_some_and(|attention| attention.totals.contains_key("no-root"));
+        Ok(ClusterView { members, statuses: status.nodes, problems: status.problems, lacks_root })
     }
 
     /// Brings the plan up to date with the cluster, and returns the cluster's nodes. Fails if the plan is an outdated

@@ -180,7 +180,9 @@ fn print_first_start_steps(plan: &Plan, out: &Path, bundle: &Path, has_admin: bo
         );
     } else if let Some(node) = plan.nodes.first() {
         eprintln!(
-            "Then connect as the admin:\n  unibusctl profile add HANDLE --identity HANDLE.identity --ca {} --node {}",
+            "Then connect as the admin, and create the root of trust:\n  \
+             unibusctl profile add HANDLE --identity HANDLE.identity --ca {} --node {}\n  \
+             unibusctl --profile HANDLE trust init",
             out.join(&node.name).join("client-ca.crt").display(),
             node.client_address
         );

@@ -88,7 +88,7 @@ pub(super) async fn run(args: &Restore, bundle: Option<&Path>) -> Result<(), Str
             list_path.display(),
             args.out.display()
         ),
-        None => print_start_steps(&args.out),
+        None => print_start_steps(hosts, &args.out),
     }
     print_client_steps(&restored, args);
     Ok(())
@@ -318,11 +318,14 @@ fn print_fill_steps(hosts: &ClusterFile, out: &Path) {
     );
 }
 
-fn print_start_steps(out: &Path) {
+fn print_start_steps(hosts: &ClusterFile, out: &Path) {
+    let dev = match hosts.node.iter().all(|host| plan::is_loopback(&host.host)) {
+        true => format!(" or, on this machine, with `unibus-node dev --dir {}`", out.display()),
+        false => String::new(),
+    };
     eprintln!(
-        "Start the cluster with `unibus-node install` or, on this machine, with `unibus-node dev --dir {}`.\n\
+        "Start the cluster with `unibus-node install`{dev}.\n\
          Keep {} offline. Never start a node of the old cluster again.",
-        out.display(),
         out.join("ca").display()
     );
 }

@@ -72,7 +72,10 @@ async fn create_consumer(node: &Node<ProductionEnv>, user: &Identity, token: &[u
         ..RosterEvent::default()
     };
     let event = Some(Signed::sign(cluster, &create, &[&user.device_key]));
-    service.create_room(&caller, CreateRoomRequest { event, actor: Some(user.actor_proof(cluster)) }).await.unwrap();
+    service
+        .create_room(&caller, CreateRoomRequest { event, actor: Some(user.actor_proof(cluster)), spare_admin: None })
+        .await
+        .unwrap();
 
     let room = Some(RoomRef { room: Some(room_ref::Room::Subject(create.subject)) });
     let put = PutConsumerRequest { room: room.clone(), name: "work".into(), ..PutConsumerRequest::default() };

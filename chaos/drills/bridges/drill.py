@@ -75,7 +75,7 @@ def drill() -> None:
     for file, sample in re.findall(r"<!-- copy of: (\S+) -->\n```\w+\n(.*?)```", GUIDE, re.DOTALL):
         assert sample in (ROOT / file).read_text(), f"the guide's sample differs from {file}"
 
-    cluster = DevCluster(Path(os.environ["BIN"]), Path.cwd(), os.environ, "--shards", "1", "--root")
+    cluster = DevCluster(Path(os.environ["BIN"]), Path.cwd(), os.environ, "--shards", "1")
     cleanup.callback(cluster.close)
     bus = cleanup.enter_context(unibus.sync.connect(timeout=TIMEOUT))
     [setup] = blocks("Run a bridge")

@@ -432,6 +432,7 @@ def compose_keeps_released_data(network: Network, built: Image) -> None:
     add = ["unibus-node", "admin", "add", "--config", "/etc/unibus/node.toml", "--key", "/etc/unibus/alice.pub"]
     assert project.engine.containers["n1"].succeeds(add, TIMEOUT)
     project.play("unibusctl profile add old --identity alice.identity --ca plan/n1/client-ca.crt --node localhost:7400")
+    project.play("unibusctl trust init --yes")
     project.publish()
 
     say("the released compose.yaml works with the current image")

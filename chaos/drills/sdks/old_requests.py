@@ -1,6 +1,6 @@
 """Lets the drivers that `old-requests` has built call each other, while each SDK also reads the whole room.
 
-The arguments are the drivers' folder, and `new` or `all` for the SDKs that know direct requests.
+The arguments are the drivers' folder and the SDKs, such as `old-go`. The first SDK creates the rooms.
 """
 
 import base64
@@ -15,7 +15,7 @@ from pathlib import Path
 
 from compare import Driver
 
-SDKS = ("old-go", "old-python", "new-go", "new-python")
+SDKS = tuple(sys.argv[2:])
 # Consecutive requests of each caller.
 COUNT = 20
 TIMEOUT_SECONDS = 600

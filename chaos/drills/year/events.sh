@@ -50,7 +50,6 @@ event_laptop() {
   mv alice.* "$work/alice" "$work/thief"
 
   play "An admin's laptop is lost"
-  unibusctl trust root --certified-only
 
   as_person thief profile add alice --identity "$work/thief/alice.identity" --ca alice.ca.crt --node "${address[n1]}:7400"
   check_new_laptop
@@ -73,12 +72,7 @@ event_leak() {
   rotate_leaked_bundle
 }
 
-repeat_leak() {
-  is_refused forget-pins try 'A bundle leaks' || fail 'the keeper accepts rooms that have lost its revocation'
-  rm billing.credentials
-  unibusctl service refresh --forget-pins billing.keeper
-  rotate_leaked_bundle
-}
+repeat_leak() { rotate_leaked_bundle; }
 
 rotate_leaked_bundle() {
   play 'A bundle leaks'

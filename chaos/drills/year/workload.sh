@@ -21,7 +21,6 @@ create_team() {
     unibusctl identity new $person
     unibusctl user add $person --key $person.pub
     as_person $person profile add $person --identity $person.identity --ca alice.ca.crt --node 10.0.0.1:7400
-    as_person $person trust root "$(cat alice.root)" --yes
   done
 
   as_person bob room create team.reports

@@ -166,10 +166,10 @@ fn handles_and_subjects_with_path_tricks_are_refused_as_invalid() {
         {
             let room = Some(crate::cluster::by_subject(name));
             let handle_too = !matches!(name, "a..b");
-            let CreateRoomRequest { event, actor } = world.host.create_request(name);
+            let CreateRoomRequest { event, actor, .. } = world.host.create_request(name);
             let requests = [
                 ("RoomService/GetRoom", GetRoomRequest { room, ..Default::default() }.encode_to_vec()),
-                ("RoomService/CreateRoom", CreateRoomRequest { event, actor }.encode_to_vec()),
+                ("RoomService/CreateRoom", CreateRoomRequest { event, actor, spare_admin: None }.encode_to_vec()),
                 (
                     "MessageService/Subscribe",
                     SubscribeRequest { filter: name.into(), ..Default::default() }.encode_to_vec(),

@@ -395,7 +395,12 @@ async fn create_with_guests(host: &User, subject: &str) -> Room {
     let create: RosterEvent =
         host.create_request_for(subject, policy, None).event.unwrap().decode_unverified().unwrap();
     let (event, actor) = host.sign(&RosterEvent { keyrings: Some(true), guests: Some(true), ..create });
-    host.service.create_room(&host.caller, CreateRoomRequest { event, actor }).await.unwrap().room.unwrap()
+    host.service
+        .create_room(&host.caller, CreateRoomRequest { event, actor, spare_admin: None })
+        .await
+        .unwrap()
+        .room
+        .unwrap()
 }
 
 fn sign_message(identity: &Identity, room: &Room, message: &mut OutgoingMessage) {

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures::future::ready;
 use http_body_util::{BodyExt, Full};
 use parking_lot::Mutex;
 use prost::Message;
 use tonic::body::Body;
+use unibus_client::Error;
 use unibus_sim_node::sim::grpc::Answer;
 
 use crate::platform::{SimChannel, SimPlatform};
@@ -20,19 +22,22 @@ type Lie = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 /// The encoded requests of the calls that are overheard.
 type Overheard = Arc<Mutex<BTreeMap<String, Vec<Bytes>>>>;
 type Lies = Arc<Mutex<BTreeMap<&'static str, Lie>>>;
+/// The encoded answers of the calls that reach no node.
+type Forgeries = Arc<Mutex<BTreeMap<&'static str, Vec<u8>>>>;
 
 /// The lies that nodes tell one client. Clones share them.
 #[derive(Clone)]
 pub struct Liar {
     inner: SimPlatform,
     lies: Lies,
+    forgeries: Forgeries,
     overheard: Overheard,
 }
 
 impl Liar {
     /// A liar for the client on `inner`, without lies so far.
     pub fn new(inner: SimPlatform) -> Self {
-        Self { inner, lies: Lies::default(), overheard: Overheard::default() }
+        Self { inner, lies: Lies::default(), forgeries: Forgeries::default(), overheard: Overheard::default() }
     }
 
     /// The platform of the client to which the nodes lie.
@@ -51,6 +56,25 @@ impl Liar {
         self.lies.lock().insert(call, Arc::new(alter));
     }
 
+    /// Gives a unary call this answer from now on, without asking a node. Unlike a lie, it can replace a refusal.
+    pub fn forge(&self, call: &'static str, answer: &impl Message) {
+        self.forgeries.lock().insert(call, answer.encode_to_vec());
+    }
+
+    /// Returns the nodes' last answer to a call during `step`, and ends all lies.
+    pub async fn record<M: Message + Default + Clone + 'static, T>(
+        &self,
+        call: &'static str,
+        step: impl Future<Output = Result<T, Error>>,
+    ) -> Result<M, Error> {
+        let recorded = Arc::new(Mutex::new(M::default()));
+        let copy = recorded.clone();
+        self.tell(call, move |answer: &mut M| *copy.lock() = answer.clone());
+        let done = step.await;
+        self.be_honest();
+        done.map(|_| recorded.lock().clone())
+    }
+
     /// Keeps the requests of a unary call from now on. A lying node learns them even if it refuses them.
     pub fn overhear(&self, call: &str) {
         self.overheard.lock().insert(call.into(), Vec::new());
@@ -65,6 +89,7 @@ impl Liar {
     /// Ends all lies.
     pub fn be_honest(&self) {
         self.lies.lock().clear();
+        self.forgeries.lock().clear();
     }
 
     fn intercept(&self, channel: SimChannel, mut request: http::Request<Body>) -> impl Future<Output = Answer> + use<> {
@@ -74,12 +99,16 @@ impl Liar {
             // The answer is decoded as one message.
             request.headers_mut().remove(unibus_proto::progress::HEADER);
         }
+        let forgery = self.forgeries.lock().get(call.as_str()).map(|answer| framed(answer));
         let overheard = self.overheard.clone();
         async move {
             if overheard.lock().contains_key(&call) {
                 let sent = std::mem::take(request.body_mut()).collect().await?.to_bytes();
                 overheard.lock().entry(call).and_modify(|requests| requests.push(sent.slice(PREFIX_BYTES..)));
                 *request.body_mut() = Body::new(Full::new(sent));
+            }
+            if let Some(answer) = forgery {
+                return Ok(successful_response(answer));
             }
             let response = channel.send(request).await?;
             let Some(lie) = lie else { return Ok(response) };
@@ -91,6 +120,12 @@ impl Liar {
             Ok(http::Response::from_parts(head, Body::new(body)))
         }
     }
+}
+
+fn successful_response(frame: Bytes) -> http::Response<Body> {
+    let mut trailers = http::HeaderMap::new();
+    trailers.insert("grpc-status", 0.into());
+    http::Response::new(Body::new(Full::new(frame).with_trailers(ready(Some(Ok(trailers))))))
 }
 
 fn framed(message: &[u8]) -> Bytes {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::ValueEnum;
 
-use super::sim::{Sim, name};
+use super::sim::{Scenario, Sim, name};
 use super::sweep;
 
 /// A bug that the checkers must catch.
@@ -100,6 +100,8 @@ pub enum Mutant {
     LostRemovalForgotten,
     /// Messages are stored under a keyring of an earlier roster, which a new member cannot open.
     OldKeyringAccepted,
+    /// A device does not pin the room that it has created (caught by the scenario lying-nodes).
+    OwnRoomUnpinned,
     /// A restarted leader stands for election at once (needs no special build; the scenario leader-restore must pass).
     EnableLeaderRestore,
     /// An answer to a heartbeat counts only if it comes before the next heartbeat is due.
@@ -145,7 +147,8 @@ pub fn gate(sim: &Sim) -> ExitCode {
     let rare = [Mutant::EnableLeaderRestore, Mutant::ReadsByOpenraft];
     let of_walk = [Mutant::LateRoomIgnored, Mutant::WorkNotIndexed, Mutant::RevivedDropped, Mutant::IdsForgottenEarly];
     for mutant in Mutant::value_variants().iter().filter(|mutant| !rare.contains(mutant) && !of_walk.contains(mutant)) {
-        let sim = Sim { mutant: Some(*mutant), every_mutant: false, ..sim.clone() };
+        let scenario = (*mutant == Mutant::OwnRoomUnpinned).then_some(Scenario::LyingNodes);
+        let sim = Sim { mutant: Some(*mutant), scenario, every_mutant: false, ..sim.clone() };
         match sweep::until_caught(&sim) {
             Ok(Some((seeds, broken))) => println!("| `{}` | {broken} | {seeds} |", name(*mutant)),
             Ok(None) => {

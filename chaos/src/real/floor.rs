@@ -12,10 +12,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tempfile::TempDir;
 use tokio::process::Command;
 use unibus_broker::commands::dev::loopback::{LOOPBACK, Ports};
-use unibus_client::proto::files::Identity;
 use unibus_client::{Client, ClientConfig, TokioPlatform};
+use unibus_host::files::{Identity, Root};
 use unibus_proto::id::{Handle, NodeId};
 use unibus_proto::v1::DeviceKind;
+use unibus_sim::root;
 use unibus_sim_node::sim::random::Random;
 
 use super::clock::FakeClock;
@@ -90,6 +91,7 @@ pub struct Floor {
     pub switch: Option<Switch>,
     config: FloorConfig,
     identity: Identity,
+    recovery: Identity,
     authority: PathBuf,
     scratch: TempDir,
 }
@@ -115,7 +117,8 @@ impl Floor {
         }
         let switch = if config.has_switch { Some(connect(&plan, &ports).await?) } else { None };
         let authority = plan.join("n1/client-ca.crt");
-        Ok(Self { nodes, switch, config: config.clone(), identity: identity(HANDLE)?, authority, scratch })
+        let recovery = root::recovery(&mut random_keys(root::RECOVERY));
+        Ok(Self { nodes, switch, config: config.clone(), identity: identity(HANDLE)?, recovery, authority, scratch })
     }
 
     /// Creates a node in place of node number `at`, which is down and whose disk is lost. The new node is not started.
@@ -140,7 +143,7 @@ impl Floor {
         Ok(old)
     }
 
-    /// Starts all nodes, waits until the cluster serves, and adds the user.
+    /// Starts all nodes, waits until the cluster serves, adds the user, and creates the root.
     pub async fn form(&mut self, binary: &Path, patience: Duration) -> Result<(), String> {
         for node in &mut self.nodes {
             node.process.start()?;
@@ -154,7 +157,10 @@ impl Floor {
         self.identity.public_card().save(&card).map_err(|error| error.to_string())?;
         let config = self.scratch.path().join("plan/n1/node.toml");
         let mut command = Command::new(binary);
-        run(command.args(["admin", "add", "--config"]).arg(config).arg("--key").arg(card)).await
+        run(command.args(["admin", "add", "--config"]).arg(config).arg("--key").arg(card)).await?;
+
+        let admin = self.client(None).await?;
+        root::create(&admin, &self.recovery).await.map_err(|error| format!("create the root: {error}"))
     }
 
     /// A client of all nodes, or of one only.
@@ -168,7 +174,8 @@ impl Floor {
         let nodes = self.nodes.iter().map(|node| node.address.clone());
         let pin = pin.map(|node| node.name.clone());
         let config = ClientConfig::new(nodes).pinned(pin).patience(PATIENCE);
-        let connected = Client::connect(platform, config, identity.clone()).await;
+        let identity = identity.clone().with_root(Some(Root::of(&self.recovery)));
+        let connected = Client::connect(platform, config, identity).await;
         connected.map_err(|error| format!("connect: {error}"))
     }
 
@@ -272,8 +279,7 @@ pub fn identity(handle: &str) -> Result<Identity, String> {
 /// Creates an identity, and returns its private keys too: the user's, the device's, and that of its Olm account.
 pub fn minted(handle: &str) -> Result<(Identity, Vec<Vec<u8>>), String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // These are keys of a cluster that lives for minutes on loopback.
-    let mut random = Random::stream(now.as_nanos() as u64, handle, u64::from(std::process::id()));
+    let mut random = random_keys(handle);
     let handle: Handle = handle.parse().map_err(|error| format!("{error}"))?;
     let mut secrets = Vec::new();
     let identity = Identity::generate(handle, DeviceKind::Service, now.as_millis() as u64, |buffer| {
@@ -281,6 +287,12 @@ pub fn minted(handle: &str) -> Result<(Identity, Vec<Vec<u8>>), String> {
         secrets.push(buffer.to_vec());
     });
     Ok((identity, secrets))
+}
+
+/// Returns the source of a user's keys. It is good enough for a cluster that lives for minutes on loopback.
+fn random_keys(handle: &str) -> Random {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    Random::stream(now.as_nanos() as u64, handle, u64::from(std::process::id()))
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

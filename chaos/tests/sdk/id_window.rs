@@ -1,23 +1,22 @@
-//! A room that is full of message ids refuses new ones at once, and a shorter id window makes space.
+//! A room that is full of message ids refuses new ones at once, and a shorter id window makes space. A longer one
+//! brings no id back.
 
 use std::time::Duration;
 
 use futures::future::join3;
-use unibus_broker_core::service::Caller;
-use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, ErrorCode, Message, Reason, Unibus};
+use unibus_client::{ErrorCode, Message, Reason};
 use unibus_proto::id::{NodeId, RoomId};
+use unibus_proto::v1::RetentionSettings;
 use unibus_proto::v1::preview_deletion_request::Change;
-use unibus_proto::v1::{RetentionSettings, UserRole};
 use unibus_raft_store::env::sleep;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{add_user, eventually, identity, node_config, plan};
+use crate::cluster::{Cluster, eventually, node_config, plan};
+use crate::founding::{ADDRESS, found};
 use crate::serve;
 use crate::simulation::{Hosts, now_ms, simulate};
 
-const ADDRESS: &str = "client1:1";
 const ROOM: &str = "shop.orders";
 const WINDOW: Duration = Duration::from_secs(120);
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,10 +30,8 @@ fn a_full_room_refuses_only_new_ids_until_its_window_is_shortened() {
         eventually("the node is ready", || node.not_ready().is_empty()).await;
         // A new cluster needs a moment until it has all features.
         sleep::<SimEnv>(2 * SECOND).await;
-        node.service().add_user(&Caller::Local, add_user(&identity("alice"), UserRole::Admin)).await.unwrap();
         let platform = serve(&hosts, &node, ADDRESS, &Listeners::default());
-        let client = Client::unconnected(platform, ClientConfig::new([ADDRESS]), identity("alice"));
-        let bus = Unibus::with_store(client, KeyStore::in_memory());
+        let bus = found(&node, &platform).await;
         bus.create_room(ROOM).await.unwrap();
         let room = RoomId::from_bytes(&bus.room(ROOM).await.unwrap().room_id).unwrap();
         let outbox = bus.outbox(ROOM).unwrap();
@@ -59,5 +56,27 @@ fn a_full_room_refuses_only_new_ids_until_its_window_is_shortened() {
         bus.client().update_room_with(room, |settings| settings.id_window(WINDOW)).await.unwrap();
         sleep::<SimEnv>(2 * SECOND).await;
         assert!(!send("3").await.unwrap().duplicate);
+    });
+}
+
+#[test]
+fn a_repeat_is_safe_in_a_longer_window_only_if_the_shorter_one_had_covered_it() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
+        let bus = found(&cluster.nodes[0], &platform).await;
+        bus.create_room(ROOM).await.unwrap();
+        let room = RoomId::from_bytes(&bus.room(ROOM).await.unwrap().room_id).unwrap();
+        let choose = async |window| bus.client().update_room_with(room, |it| it.id_window(window)).await.unwrap();
+        choose(WINDOW).await;
+        let early_ms = now_ms();
+        bus.outbox(ROOM).unwrap().send(Message::new("paid").with_id("early")).await.unwrap();
+        sleep::<SimEnv>(2 * WINDOW).await;
+        let late_ms = now_ms();
+
+        choose(30 * WINDOW).await;
+        let publisher = bus.publisher(ROOM).await.unwrap();
+        assert!(!publisher.recognises_repeat("early".into(), early_ms).await.unwrap());
+        assert!(publisher.recognises_repeat("never sent".into(), late_ms).await.unwrap());
     });
 }

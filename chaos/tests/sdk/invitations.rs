@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use unibus_broker_core::service::Caller;
-use unibus_client::e2e::{InvitationTerms, KeyStore};
-use unibus_client::{Client, ClientConfig, ErrorCode, Unibus};
-use unibus_host::files::{Identity, InvitationToken};
+use unibus_client::e2e::InvitationTerms;
+use unibus_client::{ErrorCode, Unibus};
+use unibus_host::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::subject::Subject;
@@ -17,11 +17,11 @@ use unibus_sim::platform::SimPlatform;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{CLUSTER, Cluster, add_user, eventually, id_of, identity, shard_of, unique};
+use crate::cluster::{CLUSTER, Cluster, eventually, id_of, identity, shard_of, unique};
+use crate::founding::{ADDRESS, add_user, found, program, rooted};
 use crate::serve;
 use crate::simulation::simulate;
 
-const ADDRESS: &str = "client1:1";
 const ROOM: &str = "team.vault";
 const LIFETIME: Duration = Duration::from_secs(120);
 const ENCRYPTED: RoomPolicy =
@@ -35,11 +35,6 @@ struct Site {
     room: Room,
 }
 
-fn program(platform: &SimPlatform, identity: Identity) -> Unibus {
-    let client = Client::unconnected(platform.clone(), ClientConfig::new([ADDRESS]), identity);
-    Unibus::with_store(client, KeyStore::in_memory())
-}
-
 fn token() -> InvitationToken {
     InvitationToken::generate("erin".parse().unwrap(), CLUSTER, String::new(), Vec::new(), |key| key.fill(1))
 }
@@ -50,10 +45,8 @@ impl Site {
         // A new cluster needs a moment until it has all features.
         sleep::<SimEnv>(Duration::from_secs(5)).await;
         let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
-        for admin in ["alice", "ann"] {
-            cluster.service(1).add_user(&Caller::Local, add_user(&identity(admin), UserRole::Admin)).await.unwrap();
-        }
-        let alice = program(&platform, identity("alice"));
+        let alice = found(&cluster.nodes[0], &platform).await;
+        add_user(&alice, "ann", UserRole::Admin).await;
         let subject: Subject = ROOM.parse().unwrap();
         Box::pin(alice.ensure_room(ROOM, ENCRYPTED)).await.unwrap();
         alice.state(ROOM).await.unwrap().put("door", "4711").await.unwrap();
@@ -138,7 +131,7 @@ fn an_invitation_to_a_room_stays_void_when_its_author_is_an_admin_of_the_room_ag
         let site = Box::pin(Site::start()).await;
         let subject: Subject = ROOM.parse().unwrap();
         let alice: Handle = "alice".parse().unwrap();
-        let ann = program(&site.platform, identity("ann"));
+        let ann = program(&site.platform, rooted("ann"));
         ann.client().who_am_i().await.unwrap();
         Box::pin(site.alice.add_member(ROOM, "ann", RoomRole::Admin)).await.unwrap().history.unwrap();
 
@@ -159,7 +152,7 @@ fn an_invitation_whose_handle_is_taken_is_not_listed_and_loses_its_wraps() {
     simulate(async {
         let site = Box::pin(Site::start()).await;
 
-        site.cluster.service(1).add_user(&Caller::Local, add_user(&identity("erin"), UserRole::Member)).await.unwrap();
+        add_user(&site.alice, "erin", UserRole::Member).await;
 
         assert_eq!(site.listed().await, 0);
         eventually("the wraps are deleted", || site.wraps() == 0).await;

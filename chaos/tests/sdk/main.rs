@@ -5,6 +5,9 @@
 #[allow(dead_code, reason = "these tests use a part of it")]
 #[path = "../../service-tests/cluster.rs"]
 mod cluster;
+mod confirmations;
+mod failed_reads;
+mod founding;
 mod healing;
 mod id_window;
 mod invitations;

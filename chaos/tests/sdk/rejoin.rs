@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use unibus_broker_core::service::Caller;
-use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, Item, Messages, PurgeBefore, RoomSettings, Start, SubscribeOptions, Unibus};
+use unibus_client::{Item, Messages, PurgeBefore, RoomSettings, Start, SubscribeOptions, Unibus};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Right, RoomPolicy, RoomRole, UserRole};
@@ -13,11 +11,11 @@ use unibus_raft_store::env::{sleep, timeout};
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{Cluster, add_user, give, identity, take};
+use crate::cluster::{Cluster, give, take};
+use crate::founding::{ADDRESS, add_user, found, program};
 use crate::serve;
 use crate::simulation::simulate;
 
-const ADDRESS: &str = "client1:1";
 const ROOM: &str = "site.garage";
 /// The time after which a subscription has delivered all that it has, even if it must reconnect first.
 const QUIET: Duration = Duration::from_secs(40);
@@ -35,13 +33,8 @@ impl Site {
         let cluster = Cluster::start(1).await;
         let listeners = Listeners::default();
         let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &listeners);
-        for name in ["alice", "bob"] {
-            cluster.service(1).add_user(&Caller::Local, add_user(&identity(name), UserRole::Admin)).await.unwrap();
-        }
-        let [alice, bob] = ["alice", "bob"].map(|name| {
-            let client = Client::unconnected(platform.clone(), ClientConfig::new([ADDRESS]), identity(name));
-            Unibus::with_store(client, KeyStore::in_memory())
-        });
+        let alice = found(&cluster.nodes[0], &platform).await;
+        let bob = program(&platform, add_user(&alice, "bob", UserRole::Admin).await);
         bob.keys().be_ready().await.unwrap();
         let settings = RoomSettings::new(RoomPolicy { encrypt, persist: true, ..RoomPolicy::default() });
         alice.client().create_room_with(&subject(), settings).await.unwrap();
@@ -190,7 +183,7 @@ fn a_message_whose_decryption_did_not_finish_makes_the_next_one_no_fork() {
         assert_eq!(keys.open(next().await).await.unwrap().refusal, None);
 
         // A new epoch, for whose key the reader must ask a node.
-        site.cluster.service(1).add_user(&Caller::Local, add_user(&identity("cy"), UserRole::Member)).await.unwrap();
+        add_user(&site.alice, "cy", UserRole::Member).await;
         site.alice.add_member(ROOM, "cy", RoomRole::Reader).await.unwrap().history.unwrap();
         site.alice.remove_member(ROOM, "cy").await.unwrap();
         let publisher = site.alice.publisher(ROOM).await.unwrap();

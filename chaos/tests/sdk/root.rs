@@ -1,52 +1,41 @@
-//! The SDK with a root: the keys that it signs, the rooms that services use, and the spare admin.
+//! The SDK and the root: its absence and adoption, the keys that it signs, the rooms that programs use, and the spare
+//! admin.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
 use unibus_broker_core::service::Caller;
-use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, EndReport, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
-use unibus_host::files::{Identity, Root};
+use unibus_client::{EndReport, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
+use unibus_host::files::{Identity, PublicCard, Root};
 use unibus_proto::principal::Principal;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{self, Right, RoomPolicy, RoomRole, UserRole};
+use unibus_proto::v1::{self, DeviceKind, Right, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::sleep;
 use unibus_sim::liar::Liar;
+use unibus_sim::root;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{Cluster, add_user, identity};
+use crate::cluster::{self, CLUSTER, Cluster, User, fingerprint, identity, unique};
+use crate::founding::{ADDRESS, add_user, found, program, recovery, rooted};
 use crate::serve;
-use crate::simulation::simulate;
+use crate::simulation::{now_ms, simulate};
 
-const ADDRESS: &str = "client1:1";
 const ENCRYPTED: RoomPolicy =
     RoomPolicy { encrypt: true, persist: true, sign: false, share_history: false, retention: None };
 const PLAINTEXT: RoomPolicy = RoomPolicy { encrypt: false, ..ENCRYPTED };
+const SIGNED: RoomPolicy = RoomPolicy { sign: true, ..PLAINTEXT };
 
 type Bus = Unibus;
 
-/// A cluster with a root and a spare admin. All of its identities are those of services.
+/// A cluster with a root and a spare admin. Its users are services, unless a test says otherwise.
 struct Team {
-    _cluster: Cluster,
+    cluster: Cluster,
     listeners: Listeners,
     liar: Liar,
     admin: Bus,
-    recovery: Identity,
-}
-
-/// A new program, which remembers nothing.
-fn program(liar: &Liar, identity: Identity) -> Bus {
-    Unibus::with_store(
-        Client::unconnected(liar.platform(), ClientConfig::new([ADDRESS]), identity),
-        KeyStore::in_memory(),
-    )
-}
-
-fn with_root(identity_of_user: Identity) -> Identity {
-    identity_of_user.with_root(Some(Root::of(&identity("recovery"))))
 }
 
 impl Team {
@@ -54,21 +43,28 @@ impl Team {
         let cluster = Cluster::start(1).await;
         let listeners = Listeners::default();
         let liar = Liar::new(serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &listeners));
-        let alice = identity("alice");
-        cluster.service(1).add_user(&Caller::Local, add_user(&alice, UserRole::Admin)).await.unwrap();
-        let admin = program(&liar, with_root(alice));
-        let recovery = identity("recovery");
-        admin.client().create_root(&recovery, true, None).await.unwrap();
-        Self { _cluster: cluster, listeners, liar, admin, recovery }
+        let admin = found(&cluster.nodes[0], &liar.platform()).await;
+        Self { cluster, listeners, liar, admin }
+    }
+
+    fn program(&self, identity: Identity) -> Bus {
+        program(&self.liar.platform(), identity)
     }
 
     async fn user(&self, name: &str) -> Bus {
-        self.admin.client().add_user(&identity(name).public_card(), UserRole::Member).await.unwrap();
-        program(&self.liar, with_root(identity(name)))
+        self.program(add_user(&self.admin, name, UserRole::Member).await)
     }
 
-    fn without_root(&self, bus: &Bus) -> Bus {
-        program(&self.liar, bus.identity().clone().with_root(None))
+    /// Makes a change whose certificate never reaches the node, as if the program had ended between the two.
+    async fn without_certificate<T>(&self, change: impl Future<Output = Result<T, Error>>) {
+        self.liar.forge("PutCertificate", &v1::PutCertificateResponse::default());
+        change.await.map(drop).unwrap();
+        self.liar.be_honest();
+    }
+
+    /// Signs a program's device in at the node, for the calls that the SDK refuses to make.
+    async fn without_sdk(&self, bus: &Bus) -> User {
+        User::sign_in(self.cluster.service(1), bus.identity().clone()).await.unwrap()
     }
 
     async fn grant(&self, user: &str, right: Right, filter: &str) {
@@ -82,9 +78,32 @@ fn subject(text: &str) -> Subject {
 
 /// Another identity of the same user.
 fn new_key(name: &str) -> Identity {
-    let mut new = with_root(identity(&format!("{name}-new")));
+    let mut new = rooted(&format!("{name}-new"));
     new.handle = name.parse().unwrap();
     new
+}
+
+/// Replaces the key of a user, and signs no certificate.
+async fn replace_key(admin: &User, old: &Identity, new: &PublicCard) {
+    let change = v1::KeyChange {
+        user: old.handle.to_string(),
+        previous_key_fingerprint: fingerprint(old),
+        user_key: new.user_key.to_vec().into(),
+        actor_user: admin.identity.handle.to_string(),
+        actor_device: admin.identity.device_id().to_bytes(),
+        created_ms: now_ms(),
+    };
+    let change = Some(v1::Signed::sign(CLUSTER, &change, &[&admin.identity.device_key]));
+    let change = Some(v1::KeyChangeProof { change, actor: Some(admin.identity.actor_proof(CLUSTER)) });
+    admin.service.rekey_user(&admin.caller, v1::RekeyUserRequest { request_id: unique(16), change }).await.unwrap();
+}
+
+/// Creates an encrypted room as a client did while the cluster had no root.
+async fn create_older_room(creator: &User, room: &str) {
+    let mut request = creator.create_request_for(room, ENCRYPTED, None);
+    let creation: v1::RosterEvent = request.event.take().unwrap().decode_unverified().unwrap();
+    request.event = creator.sign(&v1::RosterEvent { keyrings: Some(true), ..creation }).0;
+    creator.service.create_room(&creator.caller, request).await.unwrap();
 }
 
 async fn room_with(owner: &Bus, room: &str, policy: RoomPolicy, member: &str) {
@@ -107,14 +126,81 @@ fn assert_uncertified<T>(result: Result<T, Error>, remedy: &str) {
 }
 
 #[test]
+fn without_a_root_only_plaintext_rooms_work_and_a_running_program_goes_on_once_there_is_one() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
+        let alice = identity("alice");
+        cluster.service(1).add_user(&Caller::Local, cluster::add_user(&alice, UserRole::Admin)).await.unwrap();
+        create_older_room(&User::sign_in(cluster.service(1), alice.clone()).await.unwrap(), "older").await;
+        let running = program(&platform, alice.clone());
+
+        running.ensure_room("log", PLAINTEXT).await.unwrap();
+        publish(&running, "log").await.unwrap();
+        assert_uncertified(publish(&running, "older").await, "unibusctl trust init");
+        for policy in [ENCRYPTED, SIGNED] {
+            assert_uncertified(running.ensure_room("vault", policy).await, "unibusctl trust init");
+            assert_eq!(running.room("vault").await.unwrap_err().code, ErrorCode::RoomNotFound);
+        }
+
+        root::create(program(&platform, alice).client(), &recovery()).await.unwrap();
+
+        running.ensure_room("vault", ENCRYPTED).await.unwrap();
+        assert_eq!(members(&running, "vault").await, ["alice", "recovery"]);
+        for room in ["log", "older", "vault"] {
+            publish(&running, room).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn a_program_keeps_the_root_that_it_has_adopted() {
+    simulate(async {
+        let team = Team::start().await;
+        let eve = team.user("eve").await;
+        let service = team.program(team.user("billing").await.identity().clone().with_root(None));
+        room_with(&team.admin, "vault", ENCRYPTED, "billing").await;
+        room_with(&eve, "trap", PLAINTEXT, "billing").await;
+        publish(&service, "vault").await.unwrap();
+
+        team.liar.tell("GetCertificates", |answer: &mut v1::GetCertificatesResponse| answer.root = None);
+
+        assert_eq!(service.client().root().await.unwrap(), Root::of(&recovery()));
+        assert_uncertified(publish(&service, "trap").await, "no root");
+    });
+}
+
+#[test]
+fn a_person_uses_the_room_of_a_certified_creator_and_ensures_only_that_of_an_entitled_one() {
+    for policy in [ENCRYPTED, SIGNED, PLAINTEXT] {
+        simulate(async move {
+            let team = Team::start().await;
+            let mut ann = add_user(&team.admin, "ann", UserRole::Member).await;
+            ann.kind = DeviceKind::Person;
+            let ann = team.program(ann);
+            ann.client().who_am_i().await.unwrap();
+            team.admin.client().register_user(&rooted("eve").public_card(), UserRole::Member).await.unwrap();
+            room_with(&team.program(rooted("eve")), "secrets", policy, "ann").await;
+
+            assert_uncertified(publish(&ann, "secrets").await, "unibusctl trust init");
+
+            team.user("eve").await;
+            publish(&ann, "secrets").await.unwrap();
+            assert_uncertified(ann.ensure_room("secrets", policy).await, "unibusctl trust room secrets");
+
+            team.grant("eve", Right::Create, "secrets").await;
+            assert!(!ann.ensure_room("secrets", policy).await.unwrap().created);
+        });
+    }
+}
+
+#[test]
 fn a_service_uses_a_room_only_once_its_creator_is_entitled() {
     simulate(async {
         let team = Team::start().await;
         let eve = team.user("eve").await;
         let service = team.user("billing").await;
-        for (room, policy) in
-            [("a.in", ENCRYPTED), ("b.in", PLAINTEXT), ("c.in", RoomPolicy { sign: true, ..PLAINTEXT })]
-        {
+        for (room, policy) in [("a.in", ENCRYPTED), ("b.in", PLAINTEXT), ("c.in", SIGNED)] {
             room_with(&eve, room, policy, "billing").await;
             publish(&eve, room).await.unwrap();
             let remedy = format!("unibusctl grant add eve create {room}");
@@ -181,7 +267,7 @@ fn a_fresh_service_refuses_a_false_policy_and_a_borrowed_certificate() {
         team.liar.tell("GetRoom", |answer: &mut v1::GetRoomResponse| {
             answer.room.get_or_insert_default().policy = Some(PLAINTEXT)
         });
-        let error = publish(&program(&team.liar, service.identity().clone()), "vault").await.unwrap_err();
+        let error = publish(&team.program(service.identity().clone()), "vault").await.unwrap_err();
         assert!(error.message.contains("was created encrypted"), "{error}");
     });
 }
@@ -192,7 +278,7 @@ fn an_uncertified_key_gets_nothing_and_gives_nothing() {
         let team = Team::start().await;
         let admin = team.admin.client();
         let bob = identity("bob").public_card();
-        team.without_root(&team.admin).client().add_user(&bob, UserRole::Admin).await.unwrap();
+        admin.register_user(&bob, UserRole::Admin).await.unwrap();
         team.admin.create_room("vault").await.unwrap();
         let raw = admin.as_user(admin.identity().clone());
 
@@ -225,12 +311,10 @@ fn a_new_key_inherits_the_certified_rights_that_its_user_still_has() {
         team.grant("bob", Right::Create, "kept").await;
         team.grant("bob", Right::Create, "lost").await;
         admin.remove_grant(&bob, &"lost".parse().unwrap(), &[Right::Create]).await.unwrap();
-        let unsigned = team.without_root(&team.admin);
-        unsigned.client().add_grant(&bob, &"claimed".parse().unwrap(), &[Right::Create]).await.unwrap();
-        unsigned.client().set_user_role(&card.handle, UserRole::Admin).await.unwrap();
+        team.without_certificate(admin.add_grant(&bob, &"claimed".parse().unwrap(), &[Right::Create])).await;
+        team.without_certificate(admin.set_user_role(&card.handle, UserRole::Admin)).await;
 
-        // The first call leaves the same state as one that is interrupted before it certifies.
-        unsigned.client().rekey_user(&card).await.unwrap();
+        team.without_certificate(admin.rekey_user(&card)).await;
         admin.rekey_user(&card).await.unwrap();
 
         let certified = admin.certified(&card.handle, sha256(&card.user_key)).await.unwrap().unwrap();
@@ -280,14 +364,15 @@ fn only_a_certified_admin_replaces_a_known_key_and_nobody_a_compared_one() {
         publish(&ann, "lounge").await.unwrap();
         let old = identity("bob").public_card();
         let new = new_key("bob").public_card();
-        let comparing = program(&team.liar, ann.identity().clone());
+        let comparing = team.program(ann.identity().clone());
         comparing.keys().pin_key(&old).await.unwrap();
 
-        team.without_root(&team.admin).client().set_user_role(&eve.identity().handle, UserRole::Admin).await.unwrap();
-        team.without_root(&eve).client().rekey_user(&new).await.unwrap();
-        program(&team.liar, new_key("bob")).client().who_am_i().await.unwrap();
+        team.without_certificate(team.admin.client().set_user_role(&eve.identity().handle, UserRole::Admin)).await;
+        replace_key(&team.without_sdk(&eve).await, &identity("bob"), &new).await;
+        team.program(new_key("bob")).client().who_am_i().await.unwrap();
         ann.remove_member("lounge", "bob").await.unwrap();
-        room_with(&team.without_root(&ann), "lounge", ENCRYPTED, "bob").await;
+        let raw = ann.client().as_user(ann.identity().clone());
+        raw.add_known_member(subject("lounge"), &new.handle, RoomRole::Member, sha256(&new.user_key)).await.unwrap();
         assert_uncertified(publish(&ann, "lounge").await, "replaced by eve");
 
         for missing in team.admin.client().list_uncertified().await.unwrap() {
@@ -298,8 +383,8 @@ fn only_a_certified_admin_replaces_a_known_key_and_nobody_a_compared_one() {
         assert_eq!(ann.keys().replaced_keys().await.unwrap(), []);
 
         let exported = comparing.keys().export_trust().await.unwrap();
-        assert_eq!(comparing.keys().fingerprint_of(&old.handle).await.unwrap(), Some(sha256(&old.user_key)));
-        let pinned = team.without_root(&ann).trusting(exported).keys().known(&old.handle).await.unwrap();
+        assert_eq!(comparing.keys().fingerprint_of(&old.handle).await.unwrap(), sha256(&old.user_key));
+        let pinned = team.program(ann.identity().clone()).trusting(exported).keys().known(&old.handle).await.unwrap();
         assert_eq!(pinned.unwrap().fingerprint, sha256(&old.user_key));
     });
 }
@@ -319,17 +404,16 @@ fn the_spare_admin_joins_only_the_rooms_that_allow_it() {
             assert_eq!(members(admin, room).await, ["alice"]);
         }
 
-        team.liar.tell("GetRoom", |answer: &mut v1::GetRoomResponse| answer.room = None);
-        let error = admin.create_room("interrupted").await.unwrap_err();
-        assert!(error.message.contains("may lack its spare admin"), "{error}");
-        team.liar.be_honest();
-        admin.ensure_room("interrupted", ENCRYPTED).await.unwrap();
-        assert_eq!(members(admin, "interrupted").await, ["alice", "recovery"]);
-        let as_private = admin.ensure_room_with("interrupted", usual.private(true)).await;
+        team.liar.overhear("AppendRoster");
+        admin.create_room("usual").await.unwrap();
+        assert_eq!(team.liar.overheard::<()>("AppendRoster").len(), 0, "the creation is one step");
+        assert_eq!(members(admin, "usual").await, ["alice", "recovery"]);
+        assert_eq!(admin.publisher("usual").await.unwrap().send("first").await.unwrap().sequence.0, 1);
+        let as_private = admin.ensure_room_with("usual", usual.private(true)).await;
         assert_eq!(as_private.unwrap_err().code, ErrorCode::AlreadyExists);
-        admin.remove_member("interrupted", "recovery").await.unwrap();
+        admin.remove_member("usual", "recovery").await.unwrap();
 
-        team.without_root(admin).create_room("older").await.unwrap();
+        create_older_room(&team.without_sdk(admin).await, "older").await;
         admin.ensure_room("older", ENCRYPTED).await.unwrap();
         assert_eq!(admin.client().rooms_without_spare_admin().await.unwrap(), [subject("older")]);
         admin.add_spare_admin("older").await.unwrap().unwrap().history.unwrap();
@@ -354,7 +438,7 @@ fn an_absent_spare_admin_holds_no_job_and_later_appoints_a_successor() {
         publish(admin, "vault").await.unwrap();
         let bob = team.user("bob").await;
 
-        let recovery = program(&team.liar, with_root(team.recovery.clone()));
+        let recovery = team.program(recovery().with_root(Some(Root::of(&recovery()))));
         recovery.client().revoke_user(&admin.identity().handle).await.unwrap();
         recovery.add_member("vault", "bob", RoomRole::Admin).await.unwrap().history.unwrap();
 
@@ -370,26 +454,36 @@ async fn calls_to_publish(team: &Team, identity: Identity, room: &str) -> BTreeM
     // One is a stream, and the other runs on a timer.
     names.retain(|name| name != "PublishStream" && name != "GetTopology");
     names.iter().for_each(|name| team.liar.overhear(name));
-    publish(&program(&team.liar, identity), room).await.unwrap();
-    names.into_iter().map(|name| (name.clone(), team.liar.overheard::<()>(&name).len())).collect()
+    publish(&team.program(identity), room).await.unwrap();
+    let counts = names.into_iter().map(|name| (name.clone(), team.liar.overheard::<()>(&name).len()));
+    counts.filter(|(_, count)| *count > 0).collect()
 }
 
 fn a_root_costs_one_call(users: usize) {
     simulate(async move {
         let team = Team::start().await;
+        let service = team.user("billing").await;
+        let mut expected = Vec::new();
+        for (room, policy) in [("vault", ENCRYPTED), ("log", PLAINTEXT)] {
+            room_with(&team.admin, room, policy, "billing").await;
+            // This stores the device's keyring, which the counted programs then find.
+            publish(&service, room).await.unwrap();
+            expected.push((room, calls_to_publish(&team, service.identity().clone(), room).await));
+        }
         let names: Vec<String> = (0..users).map(|number| format!("user{number}")).collect();
         for names in names.chunks(20) {
             join_all(names.iter().map(|name| team.user(name))).await;
         }
-        let service = team.user("billing").await;
-        for (room, policy) in [("vault", ENCRYPTED), ("log", PLAINTEXT)] {
-            room_with(&team.admin, room, policy, "billing").await;
-            // This stores the device's keyring, which both counted programs then find.
-            publish(&service, room).await.unwrap();
 
-            let mut expected = calls_to_publish(&team, service.identity().clone().with_root(None), room).await;
-            assert_eq!(expected.insert("GetRoomCreation".into(), 1), Some(0));
-            assert_eq!(calls_to_publish(&team, service.identity().clone(), room).await, expected);
+        for (room, mut expected) in expected {
+            let calls = calls_to_publish(&team, service.identity().clone(), room).await;
+            assert_eq!(calls, expected);
+            assert_eq!(calls.get("GetRoomCreation"), Some(&1));
+            assert_eq!([calls.get("GetCertificates"), calls.get("ListKeyEnds")], [None, None]);
+
+            expected.insert("GetCertificates".into(), 1);
+            let adopting = service.identity().clone().with_root(None);
+            assert_eq!(calls_to_publish(&team, adopting, room).await, expected);
         }
     });
 }

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use unibus_broker_core::service::Caller;
-use unibus_client::e2e::{InvitationTerms, KeyStore};
+use unibus_client::e2e::InvitationTerms;
 use unibus_client::state::{StateError, When};
-use unibus_client::{Client, ClientConfig, Error, ErrorCode, Unibus};
+use unibus_client::{Error, ErrorCode, Unibus};
 use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::id::NodeId;
 use unibus_proto::subject::Subject;
@@ -13,15 +12,16 @@ use unibus_proto::v1::{RoomPolicy, RoomRole, RosterEvent, UserRole, WriteStateRe
 use unibus_raft_store::env::sleep;
 use unibus_sim::liar::Liar;
 use unibus_sim::platform::SimPlatform;
+use unibus_sim::root;
 use unibus_sim_node::sim::clock::SimClock;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{CLUSTER, Cluster, add_user, identity};
+use crate::cluster::{CLUSTER, Cluster, identity};
+use crate::founding::{ADDRESS, add_user, found, program, rooted};
 use crate::serve;
 use crate::simulation::{now_ms, simulate};
 
-const ADDRESS: &str = "client1:1";
 const ROOM: &str = "team.secrets";
 const MINUTE_MS: i64 = 60_000;
 const HOUR_MS: i64 = 60 * MINUTE_MS;
@@ -34,16 +34,12 @@ type Bus = Unibus;
 
 /// One node, and a program of the admin alice.
 struct Site {
-    cluster: Cluster,
+    _cluster: Cluster,
     platform: SimPlatform,
     /// It overhears alice's program, and alters nothing.
     listener: Liar,
     alices_clock: SimClock,
     alice: Bus,
-}
-
-fn program(platform: SimPlatform, identity: Identity) -> Bus {
-    Unibus::with_store(Client::unconnected(platform, ClientConfig::new([ADDRESS]), identity), KeyStore::in_memory())
 }
 
 impl Site {
@@ -52,22 +48,22 @@ impl Site {
         let cluster = Cluster::start(1).await;
         // A new cluster needs a moment until it has all features.
         sleep::<SimEnv>(Duration::from_secs(2)).await;
-        cluster.hosts.clock(NodeId(1)).set_error(node_error_ms);
         let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
-        cluster.service(1).add_user(&Caller::Local, add_user(&identity("alice"), UserRole::Admin)).await.unwrap();
+        let founder = found(&cluster.nodes[0], &platform).await;
+        cluster.hosts.clock(NodeId(1)).set_error(node_error_ms);
 
         let alices_clock = SimClock::new(own_error_ms);
         let listener = Liar::new(platform.clone().with_clock(alices_clock.clone()));
-        let alice = program(listener.platform(), identity("alice"));
-        Self { cluster, platform, listener, alices_clock, alice }
+        let alice = program(&listener.platform(), founder.identity().clone());
+        Self { _cluster: cluster, platform, listener, alices_clock, alice }
     }
 
     /// Another program, whose clock has this error.
     fn program(&self, identity: Identity, error_ms: i64) -> Bus {
-        program(self.platform.clone().with_clock(SimClock::new(error_ms)), identity)
+        program(&self.platform.clone().with_clock(SimClock::new(error_ms)), identity)
     }
 
-    /// The signed times of the room's roster events.
+    /// The signed times of the room's roster events. The second one adds the spare admin.
     async fn event_times(&self) -> Vec<u64> {
         let roster = self.alice.client().roster(ROOM.parse::<Subject>().unwrap(), 0).await;
         let events = roster.unwrap().into_iter().map(|entry| entry.event.unwrap().decode_unverified().unwrap());
@@ -117,7 +113,7 @@ fn roster_events_state_the_time_of_the_device() {
             site.alice.client().update_room_policy(subject, |policy| policy).await.unwrap();
 
             let times = site.event_times().await;
-            assert_eq!(times.len(), 2);
+            assert_eq!(times.len(), 3);
             times.into_iter().for_each(|time_ms| assert_is_in(0, time_ms));
         });
     }
@@ -135,13 +131,13 @@ fn an_encrypted_room_succeeds_the_known_one_although_its_creators_clock_is_behin
             site.alice.remove_room(ROOM).await.unwrap();
 
             let creator = match knows_it_by_trust_file {
-                true => site.program(identity("alice"), -HOUR_MS).trusting(trust.clone()),
+                true => site.program(rooted("alice"), -HOUR_MS).trusting(trust.clone()),
                 false => site.alice.clone(),
             };
             creator.ensure_room(ROOM, ENCRYPTED).await.unwrap();
 
-            assert_eq!(site.event_times().await, [first_ms + 1]);
-            publish(&site.program(identity("alice"), 0).trusting(trust)).await.unwrap();
+            assert_eq!(site.event_times().await[0], first_ms + 1);
+            publish(&site.program(rooted("alice"), 0).trusting(trust)).await.unwrap();
         });
     }
 }
@@ -168,17 +164,16 @@ fn a_plaintext_room_is_not_dated_forward_and_can_be_accepted() {
 fn a_device_whose_clock_is_past_its_expiry_leaves_a_roster_that_members_accept() {
     simulate(async {
         let site = Site::start(0, 0).await;
-        let mut bob = identity("bob");
+        let mut bob = add_user(&site.alice, "bob", UserRole::Member).await;
+        root::entitle(site.alice.client(), &bob.handle, ROOM).await.unwrap();
         let expires_ms = now_ms() + HOUR_MS as u64;
         bob.expires_ms = expires_ms;
-        site.cluster.service(1).add_user(&Caller::Local, add_user(&bob, UserRole::Member)).await.unwrap();
         let bob = site.program(bob, 2 * HOUR_MS);
-        site.alice.client().who_am_i().await.unwrap();
 
         bob.ensure_room(ROOM, ENCRYPTED).await.unwrap();
         bob.add_member(ROOM, "alice", RoomRole::Member).await.unwrap().history.unwrap();
 
-        assert_eq!(site.event_times().await, [expires_ms - 1; 2]);
+        assert_eq!(site.event_times().await, [expires_ms - 1; 3]);
         publish(&site.alice).await.unwrap();
     });
 }
@@ -224,7 +219,7 @@ fn an_invited_user_whose_clock_is_ahead_joins() {
         let joined = erin.keys().join_rooms(&token()).await.unwrap();
 
         assert_eq!(joined.rooms, [(ROOM.to_owned(), Ok(RoomRole::Member))]);
-        assert_eq!(site.event_times().await[1], expires_ms - 1);
+        assert_eq!(site.event_times().await[2], expires_ms - 1);
         publish(&site.alice).await.unwrap();
     });
 }

@@ -6,21 +6,19 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
-use unibus_broker_core::service::Caller;
-use unibus_client::e2e::KeyStore;
-use unibus_client::{Client, ClientConfig, ConsumerSetup, Job, JobError, Message, Unibus, Worker};
-use unibus_proto::v1::{RoomPolicy, UserRole};
+use unibus_client::{ConsumerSetup, Job, JobError, Message, Unibus, Worker};
+use unibus_proto::v1::RoomPolicy;
 use unibus_raft_store::env::{Instant, now, sleep};
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::geography::Route;
 use unibus_sim_node::sim::grpc::Listeners;
 use unibus_sim_node::sim::runtime::Handle;
 
-use crate::cluster::{Cluster, add_user, identity};
+use crate::cluster::Cluster;
+use crate::founding::{ADDRESS, found};
 use crate::serve;
 use crate::simulation::simulate;
 
-const ADDRESS: &str = "client1:1";
 const ROOM: &str = "jobs.a";
 const ENCRYPTED: RoomPolicy =
     RoomPolicy { encrypt: true, persist: true, sign: false, share_history: false, retention: None };
@@ -35,10 +33,8 @@ impl Queue {
     async fn start(nodes: u64) -> Self {
         let cluster = Cluster::start(nodes).await;
         let platform = serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &Listeners::default());
-        let alice = identity("alice");
-        cluster.service(1).add_user(&Caller::Local, add_user(&alice, UserRole::Admin)).await.unwrap();
-        let client = Client::unconnected(platform, ClientConfig::new([ADDRESS]), alice);
-        Self { cluster, bus: Unibus::with_store(client, KeyStore::in_memory()) }
+        let bus = found(&cluster.nodes[0], &platform).await;
+        Self { cluster, bus }
     }
 
     /// Starts one node with `count` small jobs.

@@ -6,7 +6,7 @@ use unibus_sim_node::sim::random::Random;
 
 use crate::route::{
     Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Loot, Mishap, NodeChange, Place,
-    Protection, Reading, Role, Rooting, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
+    Protection, Reading, Role, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
@@ -138,8 +138,8 @@ pub fn route(seed: u64) -> Route {
     let everybody = [User::Ada, User::Bob, User::Cy, User::Eve].into_iter();
     let disks = everybody.clone().filter(|_| draw.has_all_disks || draw.one_in(4)).collect();
     let small_limits = !draw.one_in(4);
-    let root = draw.pick(&[Rooting::None, Rooting::Certificates, Rooting::SpareAdmin]);
-    let people = everybody.filter(|_| draw.one_in(3)).collect();
+    let has_adopters = draw.one_in(3);
+    let people = everybody.clone().filter(|_| draw.one_in(3)).collect();
     let kept = [User::Bob, User::Cy].into_iter().filter(|_| draw.has(Feature::Rotation) && draw.one_in(2)).collect();
 
     let places = &[Place::A, Place::B][..draw.pick(&[1, 2])];
@@ -206,7 +206,10 @@ pub fn route(seed: u64) -> Route {
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, Action::Extract(protection)));
     }
-    Route { setting: Setting { seed, disks, small_limits, root, people, kept }, steps: draw.steps }
+
+    draw.random = Random::stream(seed, "walk.adoption", 0);
+    let adopting = everybody.filter(|_| has_adopters && !draw.one_in(3)).collect();
+    Route { setting: Setting { seed, disks, small_limits, adopting, people, kept }, steps: draw.steps }
 }
 
 struct Draw {

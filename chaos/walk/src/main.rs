@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 19] = [
+const MUTANTS: [&str; 18] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -40,7 +40,6 @@ const MUTANTS: [&str; 19] = [
     "ended-key-certifies",
     "ended-key-reads",
     "ended-device-signs",
-    "own-room-unpinned",
     "node-time-signed",
     "expired-delivered",
     "slower-clock-starts",

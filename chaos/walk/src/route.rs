@@ -8,11 +8,10 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
+pub use unibus_sim::root::RECOVERY;
 
 /// The filter that selects all stored rooms.
 pub const ALL_ROOMS: &str = "walk.>";
-/// The user whose key is the root.
-pub const RECOVERY: &str = "recovery";
 /// An ordinary user whom no admin ever adds to a room.
 pub const STRANGER: &str = "stranger";
 /// The time for which users ask that an invitation be valid.
@@ -31,23 +30,15 @@ pub struct Setting {
     /// The users whose programs keep their keys on a disk.
     pub disks: Vec<User>,
     pub small_limits: bool,
+    /// The users whose credentials have no root, so that their programs adopt the cluster's.
     #[serde(default)]
-    pub root: Rooting,
+    pub adopting: Vec<User>,
     /// The users who are people. The others are services.
     #[serde(default)]
     pub people: Vec<User>,
     /// The services that have a keeper from the start.
     #[serde(default)]
     pub kept: Vec<User>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rooting {
-    #[default]
-    None,
-    Certificates,
-    /// The root also is a second admin of new rooms.
-    SpareAdmin,
 }
 
 /// An action of a user in a room. Some actions ignore either.
@@ -202,13 +193,13 @@ pub enum Action {
 
     /// Repeats `trust init`.
     Certify,
-    /// Publishes from a new container that has only the user's bundle.
+    /// Publishes from a new container that has only the user's bundle. With `pins_room`, it is a bundle of 0.4.0.
     Deploy {
         pins_room: bool,
     },
     /// Has a stranger take the subject while it is free, and add the user.
     Squat(Protection),
-    /// Entitles a stranger whose room the user has refused.
+    /// Entitles a stranger whose room the user's `ensure_room` has refused.
     Entitle,
     /// Makes the nodes lie during the next step. The first lie ends the checks of the model.
     Lie(Lie),
@@ -260,6 +251,11 @@ pub enum Protection {
 impl Protection {
     pub fn encrypts(self) -> bool {
         !matches!(self, Self::Plaintext | Self::Signed)
+    }
+
+    /// Returns whether a new room that is not private gets the root as a second admin.
+    pub fn has_spare_admin(self) -> bool {
+        self != Self::ForwardSecret
     }
 }
 

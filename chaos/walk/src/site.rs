@@ -23,7 +23,7 @@ use unibus_sim_node::sim::hub::{Endpoint, LinkTiming};
 use unibus_sim_node::sim::random::hash_bytes;
 use unibus_sim_node::sim::runtime::{Handle, SimRuntime};
 
-use crate::route::{Fault, Rooting, Setting};
+use crate::route::{Fault, Setting};
 use crate::wire::Wire;
 use crate::wire::liar::Liar;
 use crate::witness::{Sender, Wish, Witness};
@@ -81,11 +81,9 @@ impl Site {
             limits.id_index_page = 1;
         }
         let cluster = Cluster::with_limits(&plan, limits);
-        let mut witness = Witness::default();
-        witness.has_spare_admin = setting.root == Rooting::SpareAdmin;
         Self {
             cluster,
-            witness: Arc::new(witness.into()),
+            witness: Arc::default(),
             liar: Arc::new(Liar::new(has_lies).into()),
             seed,
             clients: 0.into(),

@@ -10,6 +10,7 @@ use unibus_client::state::{Lock, RoomState};
 use unibus_client::{Error, ErrorCode, Position, Received, RoomPublisher, Start, Unibus};
 use unibus_host::files::Identity;
 use unibus_proto::id::RoomId;
+use unibus_sim::root;
 use unibus_sim_node::cluster::Saved;
 use unibus_sim_node::sim::executor::Domain;
 use unibus_sim_node::sim::hub::Endpoint;
@@ -39,7 +40,7 @@ pub struct World {
     pub entitled: BTreeMap<Number, BTreeSet<User>>,
     /// The users whose identities are keepers.
     pub kept: BTreeSet<User>,
-    pub recovery: Option<Identity>,
+    pub recovery: Identity,
     pub stranger: Option<Identity>,
     /// Nodes have lied, so the model may be wrong. It still chooses the calls of the steps.
     pub is_deceived: bool,
@@ -126,15 +127,19 @@ pub struct Backup {
 
 impl World {
     pub fn new(setting: Setting, has_lies: bool) -> Self {
+        let site = Site::new(&setting, has_lies);
+        let mut random = Random::stream(setting.seed, "world", 0);
+        let recovery = root::recovery(&mut random);
+        site.witness.lock().meet(&recovery);
         Self {
-            site: Site::new(&setting, has_lies),
+            site,
             model: Model::default(),
             programs: BTreeMap::new(),
             identities: BTreeMap::new(),
             journal: Arc::default(),
             entitled: BTreeMap::new(),
             kept: BTreeSet::new(),
-            recovery: None,
+            recovery,
             stranger: None,
             is_deceived: false,
             bookmarks: BTreeMap::new(),
@@ -144,7 +149,7 @@ impl World {
             rekeyings: 0,
             hand_overs: 0,
             has_new_node: false,
-            random: Random::stream(setting.seed, "world", 0),
+            random,
             setting,
             key_stores: tempfile::tempdir().expect("a temporary directory for key stores"),
         }

@@ -52,8 +52,8 @@ pub async fn ensure_answer_room(bus: &Unibus, agent: &str, user: &str) -> Result
             // An admin cannot create this room in their place, because it must have no third member.
             let message = format!("{step}: this program's trust file would refuse the room; nothing was created");
             return Err(Failure::of_code(ErrorCode::Forbidden, message).remedy(format!(
-                "renew the trust file with `unibusctl trust export`: add `--creator {agent} --creator {user}` to a rule \
-                 that covers the room, or --forget-pins if the file pins an earlier room of this subject"
+                "in the trust file, allow the keys of {agent} and {user} in each rule under \"encrypted\" that covers the \
+                 room, and delete any earlier room of this subject under \"rooms\""
             )));
         }
         match bus.client().create_room(&subject, policy).await {
@@ -77,6 +77,9 @@ pub async fn ensure_answer_room(bus: &Unibus, agent: &str, user: &str) -> Result
              `unibusctl user revoke USER` and then that removal with --force"
         )));
     }
+
+    // A third user may have created the room, and left it.
+    Box::pin(bus.keys().check_adoption(&subject)).await.during(&step)?;
 
     for name in [agent, user] {
         if members.iter().all(|member| member.user != name) {

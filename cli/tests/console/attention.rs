@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use super::http::{Console, between};
 use crate::node::{Node, until};
+use crate::trust::unvouched;
 
 fn attention(node: &Node) -> Value {
     serde_json::from_str::<Value>(&node.ok("status --json")).unwrap()["attention"].take()
@@ -22,12 +23,14 @@ fn a_departure_shows_everywhere_until_the_remedies_are_followed() {
     node.ok("room create jobs");
     let bob = "export XDG_CONFIG_HOME=$PWD/bob/config XDG_DATA_HOME=$PWD/bob/data";
     node.ok(&format!(
-        "user invite bob --room jobs > token && {bob} && u join token && u room create notes && u consumer put jobs w && \
-         u pub jobs job && u schedule put jobs yearly --cron '0 0 1 7 *' hi && u schedule put jobs later --in 30d hi"
+        "user invite bob --room jobs > token && {bob} && u join token && u room create notes --private && \
+         u consumer put jobs w && u pub jobs job && u schedule put jobs yearly --cron '0 0 1 7 *' hi && \
+         u schedule put jobs later --in 30d hi"
     ));
     assert_eq!(attention(&node)["items"], json!([]));
 
-    node.ok("user revoke bob --yes");
+    unvouched(&node, "user revoke bob --yes");
+    node.ok(&format!("{} --yes", remedy(&node, "unended")));
     assert_eq!(attention(&node)["totals"], json!({ "schedule": 1, "no-worker": 1, "no-admin": 1 }));
     let said = node.shell("u status --wait");
     assert_eq!((said.code, said.out.lines().count()), (Some(0), 1));

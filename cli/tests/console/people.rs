@@ -2,6 +2,7 @@
 
 use super::http::{Console, between};
 use crate::node::Node;
+use crate::trust::add_uncertified;
 
 /// The output of the action whose result a page shows.
 fn output(html: &str) -> &str {
@@ -31,7 +32,7 @@ fn a_user_is_invited_promoted_revoked_and_reinstated() {
     let html = console.page("people/bob");
     assert!([device, fingerprint, "rooms/team.chat/members", ">reader<"].iter().all(|it| html.contains(it)), "{html}");
     assert!(!html.contains("do/device-revoke"), "{html}");
-    assert!(console.act("people/bob", "device-verify", &[("id", device)]).contains(">verified<"));
+    assert!(html.contains(">certified<") && !html.contains("do/device-verify"), "{html}");
 
     let created = console.act("people", "service-new", &[("name", "billing"), ("room", "team.chat")]);
     std::fs::write(node.path().join("bundle"), output(&created)).unwrap();
@@ -64,6 +65,17 @@ fn a_user_is_invited_promoted_revoked_and_reinstated() {
 }
 
 #[test]
+fn an_uncertified_key_is_verified_by_a_device_id() {
+    let node = Node::start();
+    add_uncertified(&node, "eve", "admin");
+    let whoami = node.ok("--profile eve whoami --json");
+    let device = between(&whoami, "\"device\":\"", "\"").unwrap();
+    let console = Console::start(&node, &[]);
+
+    assert!(console.act("people/eve", "device-verify", &[("id", device)]).contains(">verified<"));
+}
+
+#[test]
 fn rights_are_changed_and_explained_and_the_audit_log_has_the_changes() {
     let node = Node::start();
     node.ok("identity new bob");
@@ -92,7 +104,7 @@ fn rights_are_changed_and_explained_and_the_audit_log_has_the_changes() {
 
     let add = console.form("rights", "grant-add");
     for number in 0..55 {
-        console.submit(&add, &[("principal", "bob"), ("rights", "create"), ("filter", &format!("t{number}"))]).done();
+        console.submit(&add, &[("principal", "bob"), ("rights", "publish"), ("filter", &format!("t{number}"))]).done();
     }
     let grants = |page| console.page(page).matches("do/grant-remove").count();
     assert_eq!(

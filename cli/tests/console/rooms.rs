@@ -83,16 +83,16 @@ fn rooms_are_created_changed_and_removed() {
     let roles = || node.ok("room member list team.notes | cut -f1,2");
     let of_bob = |text, action| form_after(&console, members, ">bob</a>", text, action);
     let added = console.act(members, "member-add", &[("user", "bob"), ("role", "reader")]);
-    assert_eq!(roles(), "alice\tadmin\nbob\treader\n");
-    assert!(added.contains(node.ok("room member list team.notes | tail -1 | cut -f4").trim()), "{added}");
+    assert_eq!(roles(), "alice\tadmin\nbob\treader\nrecovery\tadmin\n");
+    assert!(added.contains(node.ok("room member list team.notes | grep ^bob | cut -f4").trim()), "{added}");
     node.ok("pub team.notes one && u pub team.notes two");
     assert!(console.submit(&of_bob("Share keys", "member-share"), &[]).done().contains("shared "));
     console.submit(&of_bob("Change role", "member-role"), &[("role", "member")]).done();
-    assert_eq!(roles(), "alice\tadmin\nbob\tmember\n");
+    assert_eq!(roles(), "alice\tadmin\nbob\tmember\nrecovery\tadmin\n");
     let question = console.submit(&of_bob("Remove", "member-remove"), &[]).expect(200);
-    assert_eq!(roles().lines().count(), 2);
+    assert_eq!(roles().lines().count(), 3);
     console.submit(&Form::of(&question, "member-remove"), &[("_typed", "bob")]).done();
-    assert_eq!(roles(), "alice\tadmin\n");
+    assert_eq!(roles(), "alice\tadmin\nrecovery\tadmin\n");
 
     let settings = "rooms/team.notes/settings";
     let changed = console.act(settings, "room-retention", &[("retain-bytes", "1GiB")]);

@@ -4,6 +4,8 @@
 //!   users.
 //! - [`Dev::shared`] is three nodes, which other tests use at the same time.
 //! - [`Dev::start`] is three nodes of the test's own, for a test that stops nodes or depends on the whole cluster.
+//!
+//! Each has a root of trust, whose user `recovery` is the spare admin of rooms. Its bundle is `dev/recovery.credentials`.
 #![allow(dead_code, reason = "each test program uses a part of it")]
 
 mod cluster;
@@ -60,9 +62,10 @@ impl Dev {
 
         let home = Home::new();
         let user = format!("admin{}", ADMINS.fetch_add(1, Ordering::Relaxed));
-        let config = cluster.home.path().join("dev/n1/node.toml");
-        home.ok(&format!(
-            "unibusctl identity new {user} && unibus-node admin add --config {config:?} --key {user}.pub"
+        home.ok(&format!("unibusctl identity new {user}"));
+        let files = home.path().join(&user).display().to_string();
+        cluster.home.ok(&format!(
+            "unibusctl user add {user} --key '{files}.pub' --role admin && cp dev/admin.root '{files}.root'"
         ));
         cluster.add_profile(&home, &user);
         Self { cluster, home }
@@ -74,6 +77,7 @@ impl Dev {
         home.plan("dev", 1, 1);
         home.ok(&format!("unibusctl identity new {name} && cp {name}.identity dev/admin.identity"));
         let dev = Self::start_in(home, "dev");
+        dev.ok(&format!("cp dev/admin.root {name}.root"));
         dev.cluster.add_profile(&dev.home, name);
         dev.enable_features();
         dev

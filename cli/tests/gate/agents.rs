@@ -9,6 +9,7 @@ use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 
 use crate::node::{Node, until};
+use crate::trust::{add_uncertified, unvouched};
 
 /// A host with a model.
 pub struct Host {
@@ -141,13 +142,14 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
     let info: Value = serde_json::from_str(&node.ok("room info agent.scout.in --json")).unwrap();
     assert_eq!((&info["policy"]["encrypt"], &info["guests"]), (&true.into(), &true.into()));
 
-    // The tasks are sent before the agent has ever run, and the agent's trust file pins only Ann.
-    node.ok("--profile ann pub agent.scout.in 'from ann' && u --profile bob pub agent.scout.in 'from bob'");
+    // The tasks are sent before the agent has ever run.
+    add_uncertified(&node, "eve", "member");
+    node.ok("--profile eve pub agent.scout.in 'from eve' && u --profile bob pub agent.scout.in 'from bob'");
     let mut scout = Host::start(&node, "scout");
     let first = scout.next();
     let second = scout.next();
-    assert_eq!((&first["text"], &first["from_unverified"]), (&"from ann".into(), &Value::Null));
-    assert_eq!((&second["from"], &second["from_unverified"]), (&"bob".into(), &true.into()));
+    assert_eq!((&first["text"], &first["from_unverified"]), (&"from eve".into(), &true.into()));
+    assert_eq!((&second["from"], &second["from_unverified"]), (&"bob".into(), &Value::Null));
     scout.ok("done", json!({ "id": second["id"], "reply": "for bob" }));
 
     let read = |user: &str, room: &str| {
@@ -395,8 +397,10 @@ fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
     let node = Node::start();
     add_person(&node, "ann");
     node.ok("room create team && u room member add team ann && u pub team hello");
-    // This device is not given the new key.
-    node.ok("identity new ann --out new && UNIBUS_KEY_STORE=memory unibusctl user rekey ann --key new/ann.pub --yes");
+    node.ok("--profile ann room create notes");
+    // This device is not given the new key, and nobody signs the end of the earlier one.
+    let rekey = "UNIBUS_KEY_STORE=memory unibusctl user rekey ann --key new/ann.pub --yes";
+    unvouched(&node, &format!("identity new ann --out new && {rekey}"));
 
     let said = node.shell("u agent new scout");
 
@@ -408,15 +412,25 @@ fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
 fn a_task_is_not_sent_if_the_trust_file_refuses_the_room_for_its_answer() {
     let node = Node::start();
     add_person(&node, "ann");
-    node.ok("agent new scout && u --profile ann trust export --encrypted '>' --creator alice --out ann.trust");
+    node.ok("agent new scout");
+    let allow_creators = |users: &[&str]| {
+        let key_of = |user: &&str| {
+            let info: Value = serde_json::from_str(&node.ok(&format!("user info {user} --json"))).unwrap();
+            info["key_fingerprint"].clone()
+        };
+        let rule = json!({ "filter": ">", "creators": users.iter().map(key_of).collect::<Vec<_>>() });
+        let trust = json!({ "format": "unibus.trust.v1", "encrypted": [rule] });
+        std::fs::write(node.path().join("ann.trust"), trust.to_string()).unwrap();
+    };
+    allow_creators(&["alice"]);
 
     let said = node.shell("u --profile ann agent ask scout task");
 
     assert!(said.code == Some(4) && said.err.contains("nothing was created"), "{said:?}");
     assert_eq!(node.ok("--profile scout sub agent.scout.in --from earliest --until-end --raw"), "");
 
-    assert!(said.err.contains("--creator scout --creator ann"), "{said:?}");
-    node.ok("--profile ann trust export --encrypted '>' --creator alice --creator scout --creator ann --out ann.trust");
+    assert!(said.err.contains("allow the keys of scout and ann"), "{said:?}");
+    allow_creators(&["alice", "scout", "ann"]);
     let said = node.shell("u --profile ann agent ask scout task --wait 1s");
     assert!(said.err.contains("the task is stored"), "{said:?}");
 }

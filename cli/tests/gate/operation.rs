@@ -112,6 +112,9 @@ fn a_gate_without_file_descriptors_keeps_the_content_of_its_files() {
     let gate = Gate::start(&node, &hook("in", "token", "ops.log"));
     let (mut streams, accepted) = follow(&gate, 1);
     assert_eq!(accepted, 1);
+    // The first message of a room is checked against the pins in the key store.
+    node.ok("pub ops.log first");
+    assert!((&mut streams[0]).lines().any(|line| line.unwrap().contains("first")));
 
     gate.limit(Resource::Nofile, Some(0));
     let error = std::io::Error::from(rustix::io::Errno::MFILE);

@@ -198,9 +198,9 @@ fn rooms_are_found_or_ensured_and_members_come_and_go() {
         let bob = add_bob(node).await;
         assert_eq!(bob.ensure_room("team.chat", policy).await.unwrap_err().code, ErrorCode::AlreadyExists);
         bus.add_member("team.chat", "bob", RoomRole::Member).await.unwrap().history.unwrap();
-        assert_eq!(bus.members("team.chat").await.unwrap().len(), 2);
+        assert_eq!(bus.members("team.chat").await.unwrap().len(), 3);
         bus.remove_member("team.chat", "bob").await.unwrap();
-        assert_eq!(bus.members("team.chat").await.unwrap().len(), 1);
+        assert_eq!(bus.members("team.chat").await.unwrap().len(), 2);
         bus.remove_room("team.chat").await.unwrap();
         assert!(bus.room("team.chat").await.is_err());
     });

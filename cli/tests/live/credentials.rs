@@ -217,7 +217,7 @@ fn service_new_changes_nothing_on_bad_input() {
     fails(&node, "u service new alice", 1, "user alice exists already");
 
     assert!(!node.ok("user list").contains("billing"));
-    assert_eq!(ok(&node, "cat taken; find . -name '*.credentials'"), "mine\n");
+    assert_eq!(ok(&node, "cat taken; find . -name '*.credentials'"), "mine\n./dev/recovery.credentials\n");
 }
 
 #[test]

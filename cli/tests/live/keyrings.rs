@@ -98,11 +98,16 @@ fn a_home_that_cannot_be_written_is_enough() {
     assert!(said.code == Some(0) && said.out.ends_with("sealed"), "{said:?}");
 }
 
+/// Writes a trust file that requires encryption under `team.>`.
+fn write_rule(node: &Node, file: &str) {
+    let rule = r#"{"format": "unibus.trust.v1", "encrypted": [{"filter": "team.>"}]}"#;
+    std::fs::write(node.path().join(file), rule).unwrap();
+}
+
 #[test]
 fn a_trust_file_refuses_a_plaintext_room_where_it_requires_encryption() {
     let node = Node::start();
-    node.ok("trust export --encrypted 'team.>' --creator alice --out alice.trust");
-    assert_eq!(node.shell("u trust export --out alice.identity").code, Some(1));
+    write_rule(&node, "alice.trust");
 
     node.ok("room create team.notes && u pub team.notes sealed");
     node.ok("room create team.open --plaintext");
@@ -115,8 +120,7 @@ fn a_trust_file_refuses_a_plaintext_room_where_it_requires_encryption() {
 fn a_trust_file_in_the_variables_applies_to_a_named_profile() {
     let node = Node::start();
     node.ok("room create team.open --plaintext");
-    let said = node.shell("u trust export --encrypted 'team.>' --out other.trust");
-    assert!(said.code == Some(0) && said.err.contains("does not pin team.open"), "{said:?}");
+    write_rule(&node, "other.trust");
 
     let said = node.shell("UNIBUS_TRUST_FILE=other.trust u --profile dev pub team.open secret");
 
@@ -133,57 +137,29 @@ fn a_key_backup_is_updated_once_it_exists() {
 }
 
 #[test]
-fn an_export_keeps_the_rules_of_the_file_that_it_replaces() {
-    let node = Node::start();
-    node.ok("trust export --encrypted team.* --out my.trust");
-
-    node.ok("trust export --out my.trust");
-
-    assert!(node.shell("cat my.trust").out.contains(r#""filter": "team.*""#));
-}
-
-#[test]
-fn an_export_that_forgets_stale_pins_keeps_the_rules() {
-    let node = Node::start();
-    node.ok("service new other && u trust export --encrypted 'team.>' --out alice.trust");
-    node.ok("room create team.notes && u service new notes --room team.notes");
-    node.ok("room remove team.notes --yes");
-    let as_service =
-        |name: &str, line: &str| node.shell(&format!("export UNIBUS_CREDENTIALS_FILE={name}.credentials; {line}"));
-    for (room, kind) in [("team.notes", ""), ("team.open", "--plaintext")] {
-        let line = format!("u room create {room} {kind} && u room member add {room} notes");
-        assert_eq!(as_service("other", &line).code, Some(0));
-    }
-    assert!(as_service("notes", "u pub team.notes hello").err.contains("trust export --forget-pins --out FILE"));
-
-    assert_eq!(as_service("notes", "u trust export --forget-pins --out notes.trust").code, Some(0));
-
-    assert_eq!(as_service("notes", "UNIBUS_TRUST_FILE=notes.trust u pub team.notes hello").code, Some(0));
-    let said = as_service("notes", "UNIBUS_TRUST_FILE=notes.trust u pub team.open secret");
-    assert!(said.code == Some(1) && said.err.contains("requires encryption"), "{said:?}");
-}
-
-#[test]
-fn an_export_leaves_out_a_room_whose_creator_its_rules_forbid() {
+fn a_new_device_gets_the_rules_and_no_pin_of_a_room_whose_creator_they_forbid() {
     let node = Node::start();
     node.ok("service new other && u room create team.notes");
-    node.ok("trust export --encrypted 'team.>' --creator alice --out alice.trust");
+    let rule =
+        serde_json::json!({ "filter": "team.>", "creators": [json(&node, "user info alice")["key_fingerprint"]] });
+    let trust = serde_json::json!({ "format": "unibus.trust.v1", "encrypted": [rule] });
+    std::fs::write(node.path().join("alice.trust"), trust.to_string()).unwrap();
     let as_other = "export UNIBUS_CREDENTIALS_FILE=other.credentials; u room create team.foreign && \
                     u room member add team.foreign alice";
     assert_eq!(node.shell(as_other).code, Some(0));
 
-    let renewed = node.shell("u trust export");
+    let made = node.shell("u device add --out laptop.identity; cat laptop.trust").out;
 
-    assert!(renewed.out.contains("team.notes") && !renewed.out.contains("team.foreign"), "{renewed:?}");
+    assert!(made.contains("team.>") && made.contains("team.notes") && !made.contains("team.foreign"), "{made}");
 }
 
 #[test]
-fn a_repeated_service_new_names_the_rooms_that_its_bundle_refuses() {
+fn a_repeated_service_new_refuses_a_room_that_a_stranger_has_created_again() {
     let node = Node::start();
     node.ok("room create team.notes && u room create team.jobs && u service new other");
-    let again = || node.shell("u service new notes --room team.notes --room team.jobs").err;
+    let again = || node.shell("u service new notes --room team.notes --room team.jobs");
     again();
-    assert!(!again().contains("will refuse"));
+    assert_eq!(again().code, Some(0));
 
     node.ok("room remove team.notes --yes");
     let as_other = "export UNIBUS_CREDENTIALS_FILE=other.credentials; u room create team.notes && \
@@ -191,7 +167,10 @@ fn a_repeated_service_new_names_the_rooms_that_its_bundle_refuses() {
     assert_eq!(node.shell(as_other).code, Some(0));
 
     let said = again();
-    assert!(said.contains("will refuse room team.notes") && !said.contains("refuse room team.jobs"), "{said}");
+    assert!(
+        said.code == Some(4) && said.err.contains("its creator other") && said.err.contains("trust room team.notes"),
+        "{said:?}"
+    );
 }
 
 #[test]
@@ -210,17 +189,6 @@ fn explain_names_the_remedy_for_a_member_who_was_added_again() {
     node.ok("room member share team.notes notes");
 
     assert_eq!(explain().code, Some(0));
-}
-
-#[test]
-fn a_service_learns_only_of_its_own_rooms() {
-    let node = Node::start();
-    node.ok("room create team.notes && u room create board.minutes && u pub board.minutes secret");
-
-    node.ok("service new notes --room team.notes");
-
-    let trust = node.shell("UNIBUS_CREDENTIALS_FILE=notes.credentials u trust export").out;
-    assert!(trust.contains("team.notes") && !trust.contains("board.minutes"), "{trust}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod credentials;
 mod erased;
 mod ids;
 mod interrupted;
-mod keyrings;
+pub mod keyrings;
 mod lines;
 mod outbox;
 mod pages;

@@ -37,7 +37,7 @@ async fn take_tour(node: &Node) {
     let fill = |bytes: &mut [u8]| TokioPlatform::without_tls().fill_random(bytes);
     let carol = Identity::generate("carol".parse().unwrap(), DeviceKind::Service, 1, fill);
     assert!(admin::hire(&bus, &carol.public_card()).await.unwrap().contains(&"carol".to_owned()));
-    assert_eq!(rooms::open_room(&bus, "carol").await.unwrap(), 2);
+    assert_eq!(rooms::open_room(&bus, "carol").await.unwrap(), 3);
 
     assert!(publish::place_orders(&bus).await.unwrap().duplicate);
     assert_eq!(subscribe::read_orders(&bus).await.unwrap(), ["tea", "coffee"]);

@@ -346,31 +346,26 @@ alone_cluster() {
   warns BACKUP_DAMAGED 'u backup create backups' 'for file in backups/files/*; do echo damaged >>"$file"; done'
 }
 
-alone_replaced_room() {
-  admin=$(q whoami --json | field user)
-  q room create "$room"
+alone_foreign_room() {
   q service new other
-  q service new notes --room "$room"
-  q room remove "$room"
+  q service new notes
   as other q room create "$room"
-  as other q room member add "$room" "$admin" --role admin
-  warns ROOM_REFUSED 'u service new notes --room $room'
+  as other q room member add "$room" notes
+  warns ROOM_REFUSED 'u service refresh notes.credentials'
 }
 
 alone_root() {
-  add_user bob
+  cp -p "$HOME/dev/recovery.credentials" .
   add_user eve
-  q trust init --user bob
-  warns USER_UNCERTIFIED 'u export'
-  q trust init
+  q --profile eve whoami
   warns KEPT_EXISTING 'u trust init --no-spare-admin'
-  warns ROOT_MISMATCH 'u --profile eve whoami'
   q service new billing
   warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing unibusctl device add --out $mode.identity >device'
 
   as recovery q room create "$room"
   warns LAST_ADMIN 'u trust init --replace'
   q trust init --replace
+  warns ROOT_MISMATCH 'u --profile eve whoami'
   warns FORMER_ROOT 'u user reinstate recovery'
 }
 
@@ -382,7 +377,6 @@ stopped_outage() {
 before_restore() {
   q room create log --plaintext
   q pub log kept
-  q trust init --no-spare-admin
   q service new gone
   q backup create "$HOME/saved"
   q user revoke gone

@@ -25,6 +25,8 @@ pub const NODES: usize = 3;
 const ALL_NODES: &str = "n1 n2 n3";
 /// The cluster's admin, who is a member of no room unless a scenario adds that user.
 pub const ADMIN: &str = "admin";
+/// The user of the cluster's root, who is the spare admin of new rooms.
+pub const SPARE_ADMIN: &str = "recovery";
 
 /// The credentials of a user.
 #[derive(Clone)]
@@ -101,17 +103,17 @@ impl Cluster {
 
     /// Creates a user with a profile and a key store on disk.
     pub async fn add_person(&self, name: &str) -> Checked<User> {
-        let user = User { name: name.into(), bundle: None, home: self.dir.join(name) };
-        self.create_profile(&user).await?;
-        self.ctl(&self.admin, &format!("user add {name} --key ../{name}/{name}.pub")).await?;
-        Ok(user)
+        self.add_user(name, "person").await
     }
 
-    async fn create_profile(&self, user: &User) -> Checked {
-        let name = &user.name;
+    /// Creates a user whose profile has a device of this kind, and no root.
+    pub async fn add_user(&self, name: &str, kind: &str) -> Checked<User> {
+        let user = User { name: name.into(), bundle: None, home: self.dir.join(name) };
         fs::create_dir(&user.home)?;
-        self.ctl(user, &format!("identity new {name} --out .")).await?;
-        self.add_profile(user).await
+        self.ctl(&user, &format!("identity new {name} --kind {kind} --out .")).await?;
+        self.add_profile(&user).await?;
+        self.ctl(&self.admin, &format!("user add {name} --key ../{name}/{name}.pub")).await?;
+        Ok(user)
     }
 
     /// Adds a device to a person, and returns the same user with that device's home directory.
@@ -202,7 +204,9 @@ impl Cluster {
         let lost = format!("lost-{}", self.restores.get());
         fs::rename(self.dir.join("dev"), self.dir.join(&lost))?;
         self.node_command(&format!("restore backup --hosts cluster.toml --out dev --ca {lost}/ca")).await?;
-        fs::copy(self.dir.join(&lost).join("admin.identity"), self.dir.join("dev/admin.identity"))?;
+        for file in ["admin.identity", "admin.root"] {
+            fs::copy(self.dir.join(&lost).join(file), self.dir.join("dev").join(file))?;
+        }
 
         self.start_all().await
     }

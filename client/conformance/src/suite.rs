@@ -18,15 +18,18 @@ pub struct Language {
     program: PathBuf,
     /// A user with a credential bundle and without a disk.
     service: User,
-    /// A user with a profile.
+    /// A user with a profile, whose credentials have no root.
     person: User,
 }
 
 impl Language {
-    /// Creates the users of a language.
+    /// Creates the users of a language, who are entitled to create its rooms.
     pub async fn set_up(cluster: &Cluster, name: &str, program: &Path) -> Checked<Self> {
         let service = cluster.add_service(&format!("{name}-service")).await?;
         let person = cluster.add_person(&format!("{name}-person")).await?;
+        for user in [&service, &person] {
+            cluster.ctl(&cluster.admin, &format!("grant add {} create *.{name}.>", user.name)).await?;
+        }
         Ok(Self { name: name.into(), program: program.into(), service, person })
     }
 }

@@ -46,7 +46,8 @@ type TB interface {
 	Fatal(values ...any)
 }
 
-// Sandbox gives one test its own users and subjects. Its methods fail that test instead of returning errors.
+// Sandbox gives one test its own users and subjects. The users are services with the grant `create PREFIX.>`. Its
+// methods fail that test instead of returning errors.
 type Sandbox struct {
 	// Prefix is the random beginning of all names in the sandbox.
 	Prefix string
@@ -88,7 +89,7 @@ func (s *Sandbox) Credentials(name string) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.bundles[name] == "" {
-		bundle, err := s.cluster.addUser(context.Background(), s.Prefix+"-"+name)
+		bundle, err := s.cluster.addUser(context.Background(), s.Prefix+"-"+name, s.Subject(">"))
 		check(s.t, err)
 		s.bundles[name] = bundle
 	}

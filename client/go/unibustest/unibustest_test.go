@@ -94,6 +94,25 @@ func TestTheLimitOfACallHoldsInAnOutage(t *testing.T) {
 	cluster.StartNode(t)
 }
 
+func TestUsersShareOnlyTheRoomsUnderTheirPrefix(t *testing.T) {
+	ctx := t.Context()
+	box := New(t)
+	api := box.Connect("api")
+	worker := box.Connect("worker")
+	share := func(subject string) error {
+		room, err := api.EnsureRoom(ctx, subject)
+		check(t, err)
+		check(t, room.AddMember(ctx, worker.User(), unibus.RoleMember))
+		_, err = worker.Room(ctx, subject)
+		return err
+	}
+
+	check(t, share(box.Subject("orders")))
+	if err := share("outside." + box.Prefix); !errors.Is(err, unibus.ErrForbidden) {
+		t.Errorf("found %v, expected FORBIDDEN as in production", err)
+	}
+}
+
 func TestAWrongProgramIsExplained(t *testing.T) {
 	for program, says := range map[string]string{"/no/such/node": "set UNIBUS_TEST_NODE", "false": "has not answered"} {
 		t.Setenv("UNIBUS_TEST_NODE", program)

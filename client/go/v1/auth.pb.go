@@ -155,7 +155,8 @@ type TokenClaims struct {
 	ExpiresMs uint64 `protobuf:"varint,5,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
 	// The node that issued the nonce.
 	NodeId uint64 `protobuf:"varint,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The newest feature level whose encrypted messages the client can read: 14 if it opens runs, and otherwise 0.
+	// The newest feature level whose encrypted and signed rooms the client can read: 14 if it opens runs, 15 if it also
+	// accepts a spare admin at sequence 0, and otherwise 0.
 	ClientLevel   uint32 `protobuf:"varint,7,opt,name=client_level,json=clientLevel,proto3" json:"client_level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -151,7 +151,10 @@ type Room struct {
 	// newest entries; 0 if that has never happened. See RestoreService.
 	History uint64 `protobuf:"fixed64,19,opt,name=history,proto3" json:"history,omitempty"`
 	// The room uses keyrings, and users with a publish grant may write to it as guests. They read only their own messages.
-	Guests        bool `protobuf:"varint,20,opt,name=guests,proto3" json:"guests,omitempty"`
+	Guests bool `protobuf:"varint,20,opt,name=guests,proto3" json:"guests,omitempty"`
+	// The room may lack message ids from before this log time, even within its id window, as after the window was
+	// lengthened. In milliseconds since the Unix epoch; 0 if it lacks none.
+	IdsSinceMs    uint64 `protobuf:"varint,21,opt,name=ids_since_ms,json=idsSinceMs,proto3" json:"ids_since_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -326,6 +329,13 @@ func (x *Room) GetGuests() bool {
 	return false
 }
 
+func (x *Room) GetIdsSinceMs() uint64 {
+	if x != nil {
+		return x.IdsSinceMs
+	}
+	return 0
+}
+
 // The proof that the actor's device belongs to the actor, checked by nodes and by every reader.
 type ActorProof struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -387,7 +397,10 @@ type CreateRoomRequest struct {
 	// Signed of type "roster-event", op CREATE, height 0.
 	Event *Signed `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	// Proof that the signing device belongs to its user.
-	Actor         *ActorProof `protobuf:"bytes,2,opt,name=actor,proto3" json:"actor,omitempty"`
+	Actor *ActorProof `protobuf:"bytes,2,opt,name=actor,proto3" json:"actor,omitempty"`
+	// Optional. Signed of type "roster-event" by the same device: op ADD, role ADMIN, height 1. The room never exists
+	// without this second admin. The event has sequence 0 and is not delivered. Needs feature level 15.
+	SpareAdmin    *Signed `protobuf:"bytes,3,opt,name=spare_admin,json=spareAdmin,proto3" json:"spare_admin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -432,6 +445,13 @@ func (x *CreateRoomRequest) GetEvent() *Signed {
 func (x *CreateRoomRequest) GetActor() *ActorProof {
 	if x != nil {
 		return x.Actor
+	}
+	return nil
+}
+
+func (x *CreateRoomRequest) GetSpareAdmin() *Signed {
+	if x != nil {
+		return x.SpareAdmin
 	}
 	return nil
 }
@@ -984,7 +1004,8 @@ type RosterEntry struct {
 	Event *Signed `protobuf:"bytes,1,opt,name=event,proto3" json:"event,omitempty"`
 	// Proof that the signing device belongs to its user.
 	Actor *ActorProof `protobuf:"bytes,2,opt,name=actor,proto3" json:"actor,omitempty"`
-	// Its sequence on the room's timeline.
+	// Its sequence on the room's timeline. Sequences ascend strictly, except that an ADD of height 1 may have sequence 0;
+	// see CreateRoomRequest.spare_admin.
 	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1531,7 +1552,7 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\aRoomRef\x12\x19\n" +
 	"\aroom_id\x18\x01 \x01(\fH\x00R\x06roomId\x12\x1a\n" +
 	"\asubject\x18\x02 \x01(\tH\x00R\asubjectB\x06\n" +
-	"\x04room\"\xda\x04\n" +
+	"\x04room\"\xfc\x04\n" +
 	"\x04Room\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x18\n" +
 	"\asubject\x18\x02 \x01(\tR\asubject\x12-\n" +
@@ -1558,14 +1579,18 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\fid_window_ms\x18\x12 \x01(\x04R\n" +
 	"idWindowMs\x12\x18\n" +
 	"\ahistory\x18\x13 \x01(\x06R\ahistory\x12\x16\n" +
-	"\x06guests\x18\x14 \x01(\bR\x06guests\"R\n" +
+	"\x06guests\x18\x14 \x01(\bR\x06guests\x12 \n" +
+	"\fids_since_ms\x18\x15 \x01(\x04R\n" +
+	"idsSinceMs\"R\n" +
 	"\n" +
 	"ActorProof\x12\x19\n" +
 	"\buser_key\x18\x01 \x01(\fR\auserKey\x12)\n" +
-	"\x06bundle\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\x06bundle\"i\n" +
+	"\x06bundle\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\x06bundle\"\x9d\x01\n" +
 	"\x11CreateRoomRequest\x12'\n" +
 	"\x05event\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x05event\x12+\n" +
-	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\"S\n" +
+	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x122\n" +
+	"\vspare_admin\x18\x03 \x01(\v2\x11.unibus.v1.SignedR\n" +
+	"spareAdmin\"S\n" +
 	"\x12CreateRoomResponse\x12#\n" +
 	"\x04room\x18\x01 \x01(\v2\x0f.unibus.v1.RoomR\x04room\x12\x18\n" +
 	"\acreated\x18\x02 \x01(\bR\acreated\"Y\n" +
@@ -1698,43 +1723,44 @@ var file_unibus_v1_room_proto_depIdxs = []int32{
 	23, // 2: unibus.v1.ActorProof.bundle:type_name -> unibus.v1.Signed
 	23, // 3: unibus.v1.CreateRoomRequest.event:type_name -> unibus.v1.Signed
 	2,  // 4: unibus.v1.CreateRoomRequest.actor:type_name -> unibus.v1.ActorProof
-	1,  // 5: unibus.v1.CreateRoomResponse.room:type_name -> unibus.v1.Room
-	0,  // 6: unibus.v1.GetRoomRequest.room:type_name -> unibus.v1.RoomRef
-	1,  // 7: unibus.v1.GetRoomResponse.room:type_name -> unibus.v1.Room
-	1,  // 8: unibus.v1.ListRoomsResponse.rooms:type_name -> unibus.v1.Room
-	22, // 9: unibus.v1.RoomMember.role:type_name -> unibus.v1.RoomRole
-	0,  // 10: unibus.v1.ListMembersRequest.room:type_name -> unibus.v1.RoomRef
-	9,  // 11: unibus.v1.ListMembersResponse.members:type_name -> unibus.v1.RoomMember
-	0,  // 12: unibus.v1.ReadRosterRequest.room:type_name -> unibus.v1.RoomRef
-	23, // 13: unibus.v1.RosterEntry.event:type_name -> unibus.v1.Signed
-	2,  // 14: unibus.v1.RosterEntry.actor:type_name -> unibus.v1.ActorProof
-	13, // 15: unibus.v1.ReadRosterResponse.entries:type_name -> unibus.v1.RosterEntry
-	15, // 16: unibus.v1.ReadRosterResponse.bumps:type_name -> unibus.v1.EpochBump
-	23, // 17: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
-	2,  // 18: unibus.v1.AppendRosterRequest.actor:type_name -> unibus.v1.ActorProof
-	1,  // 19: unibus.v1.AppendRosterResponse.room:type_name -> unibus.v1.Room
-	0,  // 20: unibus.v1.PurgeRoomRequest.room:type_name -> unibus.v1.RoomRef
-	1,  // 21: unibus.v1.PurgeRoomResponse.room:type_name -> unibus.v1.Room
-	24, // 22: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
-	3,  // 23: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
-	5,  // 24: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
-	7,  // 25: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
-	10, // 26: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
-	12, // 27: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
-	16, // 28: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
-	18, // 29: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
-	4,  // 30: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
-	6,  // 31: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
-	8,  // 32: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
-	11, // 33: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
-	14, // 34: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
-	17, // 35: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
-	19, // 36: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
-	30, // [30:37] is the sub-list for method output_type
-	23, // [23:30] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	23, // 5: unibus.v1.CreateRoomRequest.spare_admin:type_name -> unibus.v1.Signed
+	1,  // 6: unibus.v1.CreateRoomResponse.room:type_name -> unibus.v1.Room
+	0,  // 7: unibus.v1.GetRoomRequest.room:type_name -> unibus.v1.RoomRef
+	1,  // 8: unibus.v1.GetRoomResponse.room:type_name -> unibus.v1.Room
+	1,  // 9: unibus.v1.ListRoomsResponse.rooms:type_name -> unibus.v1.Room
+	22, // 10: unibus.v1.RoomMember.role:type_name -> unibus.v1.RoomRole
+	0,  // 11: unibus.v1.ListMembersRequest.room:type_name -> unibus.v1.RoomRef
+	9,  // 12: unibus.v1.ListMembersResponse.members:type_name -> unibus.v1.RoomMember
+	0,  // 13: unibus.v1.ReadRosterRequest.room:type_name -> unibus.v1.RoomRef
+	23, // 14: unibus.v1.RosterEntry.event:type_name -> unibus.v1.Signed
+	2,  // 15: unibus.v1.RosterEntry.actor:type_name -> unibus.v1.ActorProof
+	13, // 16: unibus.v1.ReadRosterResponse.entries:type_name -> unibus.v1.RosterEntry
+	15, // 17: unibus.v1.ReadRosterResponse.bumps:type_name -> unibus.v1.EpochBump
+	23, // 18: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
+	2,  // 19: unibus.v1.AppendRosterRequest.actor:type_name -> unibus.v1.ActorProof
+	1,  // 20: unibus.v1.AppendRosterResponse.room:type_name -> unibus.v1.Room
+	0,  // 21: unibus.v1.PurgeRoomRequest.room:type_name -> unibus.v1.RoomRef
+	1,  // 22: unibus.v1.PurgeRoomResponse.room:type_name -> unibus.v1.Room
+	24, // 23: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
+	3,  // 24: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
+	5,  // 25: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
+	7,  // 26: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
+	10, // 27: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
+	12, // 28: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
+	16, // 29: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
+	18, // 30: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
+	4,  // 31: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
+	6,  // 32: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
+	8,  // 33: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
+	11, // 34: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
+	14, // 35: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
+	17, // 36: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
+	19, // 37: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
+	31, // [31:38] is the sub-list for method output_type
+	24, // [24:31] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_room_proto_init() }

@@ -123,9 +123,7 @@ warnings! {
         UserKeyChanged = "USER_KEY_CHANGED";
         /// A key, a device or a right has ended on the nodes, but no admin has signed that end yet.
         KeyNotEnded = "KEY_NOT_ENDED";
-        /// The cluster's root has not certified a user's key or rights, or the creator of a room.
-        UserUncertified = "USER_UNCERTIFIED";
-        /// The credentials lack the cluster's root, or have another one.
+        /// The cluster reports another root than this device has.
         RootMismatch = "ROOT_MISMATCH";
         /// A replaced root has or gets access.
         FormerRoot = "FORMER_ROOT";

@@ -47,7 +47,7 @@ async def test_rooms_are_found_listed_and_removed_and_keep_their_policy(cluster)
         await room.add_member("bob", "reader")
         assert unibus.Member("bob", "reader") in await room.members()
         await room.remove_member("bob")
-        assert await room.members() == [unibus.Member("admin", "admin")]
+        assert await room.members() == [unibus.Member("admin", "admin"), unibus.Member("recovery", "admin")]
         await room.remove()
         assert await bus.rooms("life.>") == []
 

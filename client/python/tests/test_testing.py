@@ -38,6 +38,14 @@ def test_the_users_of_a_sandbox_share_rooms_that_no_other_sandbox_sees(unibus_cl
         room.members()
 
 
+def test_a_room_outside_the_prefix_is_refused_as_in_production(unibus_sandbox: testing.Sandbox) -> None:
+    room = unibus_sandbox.connect().ensure_room(f"outside.{unibus_sandbox.prefix}")
+    room.add_member(unibus_sandbox.user("bob"))
+
+    with raises("FORBIDDEN", "grant add"):
+        unibus_sandbox.connect("bob").room(room.subject).publish("order")
+
+
 def test_a_cluster_ends_with_a_killed_process_although_its_forked_child_lives() -> None:
     source = """
         import json, unibus.testing

@@ -43,7 +43,8 @@ pub(crate) fn unsigned_certificate(user: &Handle, fingerprint: [u8; 32]) -> User
 impl Client {
     /// Makes the new identity `recovery` the cluster's root of trust, certifies the caller as an admin, and returns a
     /// client that signs in as the root. Save the identity before the call, so that an interrupted call can be repeated
-    /// with it. If the root exists already, a repeated call ignores `is_spare_admin`.
+    /// with it. If the root exists already, a repeated call ignores `is_spare_admin`. A caller without a root adopts
+    /// the new one.
     ///
     /// The error is `ALREADY_EXISTS` if the cluster has a root other than `replaced`.
     pub async fn create_root(
@@ -73,6 +74,7 @@ impl Client {
         }
         let caller = unsigned_certificate(&self.identity().handle, sha256(self.identity().user_key.as_bytes()));
         client.certify_change(UserCertificate { is_admin: true, ..caller }).await?;
+        self.adopt_root(Some(root)).await.map_err(Error::after_partial_effect)?;
         Ok(client)
     }
 
@@ -129,8 +131,8 @@ impl Client {
         self.put_certificate(certificate, Purpose::Plain).await
     }
 
-    /// Fails with `FORBIDDEN` if this client has a root of trust, but its user may not sign certificates under that
-    /// root. `step` names the operation at the start of the error message.
+    /// Fails with `FORBIDDEN` if the cluster has no root of trust, or this client's user may not sign certificates under
+    /// it. `step` names the operation at the start of the error message.
     #[doc(hidden)]
     pub async fn check_can_certify(&self, step: &str) -> Result<(), Error> {
         self.check_can_certify_without(step, &[]).await
@@ -138,7 +140,7 @@ impl Client {
 
     /// Like [`check_can_certify`](Self::check_can_certify), as if the `ending` keys had ended.
     pub(super) async fn check_can_certify_without(&self, step: &str, ending: &[KeyId]) -> Result<(), Error> {
-        let Some(root) = self.root() else { return Ok(()) };
+        let root = self.root().await?;
         let user = &self.identity().handle;
         let key = sha256(self.identity().user_key.as_bytes());
         let answer = self.fetch_certificates(root, key).await?;
@@ -169,15 +171,8 @@ impl Client {
     }
 
     /// Checks that the caller may certify a new right of `user`, and returns an unsigned certificate for that user, to
-    /// which the caller then adds the right. Returns `None` if this client has no root of trust.
-    pub(super) async fn prepare_certificate(
-        &self,
-        step: &str,
-        user: &Handle,
-    ) -> Result<Option<UserCertificate>, Error> {
-        if self.root().is_none() {
-            return Ok(None);
-        }
+    /// which the caller then adds the right.
+    pub(super) async fn prepare_certificate(&self, step: &str, user: &Handle) -> Result<UserCertificate, Error> {
         self.check_can_certify(step).await?;
         let fingerprint = self.fetch_signable_fingerprint(user).await?;
         if fingerprint != sha256(&self.user(user).await?.user_key) {
@@ -187,7 +182,7 @@ impl Client {
             );
             return Err(Error::new(ErrorCode::Forbidden, message));
         }
-        Ok(Some(unsigned_certificate(user, fingerprint)))
+        Ok(unsigned_certificate(user, fingerprint))
     }
 
     /// Returns the unsigned certificate for a user's new key. It carries over each right that was certified for the
@@ -226,9 +221,10 @@ impl Client {
     }
 
     /// Signs and stores the certificate for a change of a user's key or rights that the nodes have already stored. Does
-    /// nothing if this client has no root of trust, or if the certificate is for the root itself, which has all rights.
+    /// nothing if the certificate is for the root itself, which has all rights.
     pub(crate) async fn certify_change(&self, certificate: UserCertificate) -> Result<(), Error> {
-        if self.root().is_none_or(|root| certificate.key_fingerprint == root.0[..]) {
+        let root = self.root().await?;
+        if certificate.key_fingerprint == root.0[..] {
             return Ok(());
         }
         Box::pin(self.put_certificate(certificate, Purpose::Plain)).await.map_err(|error| {
@@ -246,17 +242,14 @@ impl Client {
         certificate: UserCertificate,
         purpose: Purpose<'_>,
     ) -> Result<(), Error> {
-        if self.root().is_none() {
-            let message = "sign a certificate: these credentials have no root; run: unibusctl trust root FINGERPRINT";
-            return Err(Error::new(ErrorCode::Invalid, message));
-        }
+        let root = self.root().await?;
         if self.cluster_id() == ClusterId::default() {
             self.who_am_i().await?;
         }
 
         let cluster = self.cluster_id();
         let created_ms = self.time_after_end(KeyId::of(&certificate.key_fingerprint));
-        let certificate = UserCertificate { root: root_bytes(self.root()), created_ms, ..certificate };
+        let certificate = UserCertificate { root: root_bytes(Some(root)), created_ms, ..certificate };
         let link = v1::CertificateLink {
             certificate: Some(Signed::sign(cluster, &certificate, &[&self.identity().device_key])),
             issuer: Some(self.identity().actor_proof(cluster)),

@@ -81,7 +81,8 @@ pub(crate) fn certified_key(path: &CertificatePath) -> Option<[u8; 32]> {
 impl Client {
     /// Makes the plan for [`Unibus::plan_key_ends`](crate::Unibus::plan_key_ends).
     pub(crate) async fn plan_due_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
-        let Some(root) = self.root() else { return Ok(EndPlan::default()) };
+        // Without a root there is no certificate to end.
+        let Some(root) = self.find_root().await? else { return Ok(EndPlan::default()) };
         let ends = self.find_due_ends(root, user, ending).await?;
         self.plan_ends(&format!("end the keys of {user}"), ends).await
     }
@@ -90,7 +91,10 @@ impl Client {
     async fn plan_ends(&self, step: &str, ends: Vec<KeyEnd>) -> Result<EndPlan, Error> {
         let mut plan = EndPlan { ends, ..EndPlan::default() };
         let ids = plan.key_ids();
-        let Some(root) = self.root().filter(|_| !ids.is_empty()) else { return Ok(plan) };
+        if ids.is_empty() {
+            return Ok(plan);
+        }
+        let root = self.root().await?;
         self.check_can_certify_without(step, &ids).await?;
 
         let before = self.ends_outliving_restores(|id, end| !end.is_permanent() || ids.contains(&id)).await?;
@@ -185,8 +189,7 @@ impl Client {
         user: &Handle,
         key: [u8; 32],
     ) -> Result<(Option<Certified>, Option<KeyEnd>), Error> {
-        let Some(root) = self.root() else { return Ok((None, None)) };
-        let answer = self.fetch_certificates(root, key).await?;
+        let answer = self.fetch_certificates(self.root().await?, key).await?;
         let certified = self.verify_certificate_paths(key, &answer.paths).await?;
         if let Some(other) = certified.as_ref().filter(|certified| certified.user != *user) {
             return Err(node_lie_error(format!("a node reports a key of {} for {user}", other.user)));
@@ -197,7 +200,7 @@ impl Client {
 
     /// Returns the end that the nodes have of a key or a device.
     async fn fetch_end(&self, id: KeyId) -> Result<Option<KeyEnd>, Error> {
-        let Some(root) = self.root() else { return Ok(None) };
+        let root = self.root().await?;
         let mut padded = [0; 32];
         padded[..id.0.len()].copy_from_slice(&id.0);
         self.verify_stored_end(id, self.fetch_certificates(root, padded).await?.end).await
@@ -225,8 +228,8 @@ impl Client {
             return Ok(Some(invitation).filter(|_| remaining.is_empty() && !is_its_own));
         }
 
-        let Some(held) = self.verify_paths_under(key, &paths, before)? else { return Ok(None) };
-        if self.verify_paths_under(key, &remaining, before)?.is_some_and(|left| left.includes(&held)) {
+        let Some(held) = self.verify_paths_under(root, key, &paths, before)? else { return Ok(None) };
+        if self.verify_paths_under(root, key, &remaining, before)?.is_some_and(|left| left.includes(&held)) {
             return Ok(None);
         }
         let about = self.user(&held.user).await?;
@@ -316,9 +319,6 @@ impl Client {
     /// Ends the key of an invitation that was withdrawn or replaced, if this client can.
     pub(crate) async fn end_invitation_key(&self, user: &Handle, key: &[u8]) -> Result<(), Error> {
         let step = format!("end the invitation of {user}");
-        if self.root().is_none() {
-            return Ok(());
-        }
         match self.check_can_certify(&step).await {
             Err(error) if error.code == ErrorCode::Forbidden => return Ok(()),
             checked => checked?,
@@ -339,11 +339,10 @@ impl Client {
     }
 
     async fn put_key_end(&self, end: KeyEnd) -> Result<(), Error> {
+        let root = self.root().await?;
         let id = KeyId::of(&end.key_id);
         let mut created_ms = self.time_after_end(id);
-        if let (Some(root), Some(Ok(key))) =
-            (self.root(), end.kept.as_ref().map(|it| it.key_fingerprint[..].try_into()))
-        {
+        if let Some(Ok(key)) = end.kept.as_ref().map(|it| it.key_fingerprint[..].try_into()) {
             // The key's certificates may come from a clock that is ahead of this one.
             for path in self.fetch_certificates(root, key).await?.paths.chunks(1) {
                 if self.verify_certificate_paths(key, path).await?.is_some() {
@@ -351,7 +350,7 @@ impl Client {
                 }
             }
         }
-        let end = KeyEnd { root: root_bytes(self.root()), created_ms, ..end };
+        let end = KeyEnd { root: root_bytes(Some(root)), created_ms, ..end };
         let cluster = self.cluster_id();
         let proof = v1::KeyEndProof {
             end: Some(Signed::sign(cluster, &end, &[&self.identity().device_key])),

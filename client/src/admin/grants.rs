@@ -19,9 +19,8 @@ unary!(read access_check, "GrantService/CheckAccess", v1::CheckAccessRequest, v1
 
 #[compiled_once]
 impl Client {
-    /// Grants rights on all plaintext rooms that match a filter, and returns all grants of the principal. If this
-    /// client has a root of trust, it also signs a certificate for a user's right to create rooms, so that services
-    /// accept that user's rooms.
+    /// Grants rights on all plaintext rooms that match a filter, and returns all grants of the principal. It also
+    /// signs a certificate for a user's right to create rooms, so that services accept that user's rooms.
     pub async fn add_grant(
         &self,
         principal: &Principal,
@@ -30,7 +29,7 @@ impl Client {
     ) -> Result<v1::AddGrantResponse, Error> {
         let certificate = match principal {
             Principal::User(user) if rights.contains(&Right::Create) => {
-                Box::pin(self.prepare_certificate(&format!("let {user} create {filter}"), user)).await?
+                Some(Box::pin(self.prepare_certificate(&format!("let {user} create {filter}"), user)).await?)
             }
             _ => None,
         };

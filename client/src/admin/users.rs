@@ -1,7 +1,7 @@
 //! The cluster's users. Changing them needs the cluster's admin role.
 //!
-//! A client with a root of trust also signs certificates for the keys and rights that it gives to users. If it cannot
-//! sign them, it fails before changing anything.
+//! A client signs certificates for the keys and rights that it gives to users. If it cannot sign them, it fails before
+//! changing anything. A loss of access never waits for a certificate, so that any admin can stop a stolen key.
 
 use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
@@ -47,7 +47,8 @@ impl Client {
     }
 
     /// Adds a user on the nodes, without signing a certificate for the user's key.
-    pub(super) async fn register_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
+    #[doc(hidden)]
+    pub async fn register_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
         let request = v1::AddUserRequest {
             request_id: self.request_id(),
             handle: card.handle.as_str().into(),
@@ -82,7 +83,9 @@ impl Client {
     /// change yet.
     pub async fn set_user_role(&self, handle: &Handle, role: UserRole) -> Result<v1::SetUserRoleResponse, Error> {
         let certificate = match role {
-            UserRole::Admin => Box::pin(self.prepare_certificate(&format!("make {handle} an admin"), handle)).await?,
+            UserRole::Admin => {
+                Some(Box::pin(self.prepare_certificate(&format!("make {handle} an admin"), handle)).await?)
+            }
             _ => None,
         };
         let request =
@@ -107,9 +110,7 @@ impl Client {
     /// nodes, shards and rooms that have not applied the change yet.
     pub async fn reinstate_user(&self, handle: &Handle) -> Result<v1::ReinstateUserResponse, Error> {
         // This comes first, because writers leave out a user whose end they know.
-        if self.root().is_some() {
-            Box::pin(self.certify_again(handle)).await?;
-        }
+        Box::pin(self.certify_again(handle)).await?;
         let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
         self.core.user_reinstate(&self.core.target(Target::Any), request).await
     }
@@ -148,17 +149,32 @@ impl Client {
         let certificate = Box::pin(self.inherited_certificate(card, earlier, &before)).await?;
 
         let replaced = match interrupted {
-            Some(_) => v1::RekeyUserResponse { user: Some(before), ..Default::default() },
+            Some(_) => Box::pin(self.confirm_rekey(before)).await?,
             None => Box::pin(self.replace_key(card, &before)).await?,
         };
         self.certify_change(certificate).await?;
         Ok(replaced)
     }
 
+    /// Asks all nodes to confirm the last replacement of a user's key, and changes nothing.
+    #[doc(hidden)]
+    pub async fn confirm_rekey(&self, user: v1::User) -> Result<v1::RekeyUserResponse, Error> {
+        let missing = match (&user.key_change, user.handle.parse::<Handle>()) {
+            // The nodes would take the change for a new one, and a repeated revocation asks them as well.
+            (Some(_), Ok(handle)) if user.status() == UserStatus::Revoked => self.revoke_user(&handle).await?.missing,
+            (Some(change), _) => {
+                let request = v1::RekeyUserRequest { request_id: self.request_id(), change: Some(change.clone()) };
+                self.core.user_rekey(&self.core.target(Target::Any), request).await?.missing
+            }
+            (None, _) => Vec::new(),
+        };
+        Ok(v1::RekeyUserResponse { user: Some(user), missing })
+    }
+
     /// Detects an interrupted [`rekey_user`](Self::rekey_user). Returns the fingerprint of the user's previous key if
     /// the nodes already have the new key from `card`, but no certificate for the new key.
     async fn detect_interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
-        let is_current = self.root().is_some() && user.user_key == card.user_key[..];
+        let is_current = user.user_key == card.user_key[..];
         if !is_current || self.certified(&card.handle, sha256(&card.user_key)).await?.is_some() {
             return Ok(None);
         }

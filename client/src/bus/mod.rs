@@ -132,7 +132,9 @@ impl Unibus {
     /// Replaces the sealer, which encrypts and decrypts, and drops the cached state that was built with the previous
     /// one.
     pub(crate) fn with_sealer(mut self, sealer: Sealer) -> Self {
-        self.client.pins = sealer.pinning_client().pins;
+        let bound = sealer.pinning_client();
+        self.client.pins = bound.pins;
+        self.client.kept_root = bound.kept_root;
         Self { client: self.client, keys: sealer.into(), feature_state: Arc::default() }
     }
 

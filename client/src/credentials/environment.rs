@@ -204,8 +204,7 @@ impl Environment {
             (None, None, Some(path)) => parts::load_root_beside_identity(path)?,
             (None, root, _) => root,
         };
-        let refuses = identity_file.as_deref().map(parts::has_refusal_beside_identity).transpose()?;
-        let identity = identity.with_root(root).refusing_uncertified(refuses.unwrap_or_default());
+        let identity = identity.with_root(root);
         let trust = match (self.read_setting(TRUST_VARIABLE)?, bundle.and_then(|bundle| bundle.trust), &identity_file) {
             (Some(found), ..) => parts::parse_trust(&found.source, &found.text)?,
             (None, Some(text), _) => parts::parse_trust(&bundle_source, &text)?,

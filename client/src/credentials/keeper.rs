@@ -6,7 +6,7 @@
 
 use ed25519_dalek::SigningKey;
 use ring::hmac;
-use unibus_host::files::{Identity, PublicCard, Root};
+use unibus_host::files::{Identity, PublicCard};
 use unibus_macros::compiled_once;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
@@ -14,7 +14,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, RoomRole};
 
 use crate::bus::{Unibus, invalid_error};
-use crate::e2e::{KeyStore, Sealer};
+use crate::e2e::{KeyStore, Sealer, Trust};
 use crate::{Client, Error, ErrorCode};
 
 /// Creates the identity of a new [`Keeper`], the secret with which admins rotate a service's credentials. `fill` must
@@ -68,7 +68,6 @@ struct ServiceDevices {
 /// repeated after an interruption.
 pub struct Keeper {
     client: Client,
-    root: Option<Root>,
 }
 
 #[compiled_once]
@@ -81,11 +80,7 @@ impl Keeper {
             let step = format!("rotate {}", client.identity().handle);
             return Err(invalid_error(&step, "found an identity that may be deployed, expected the service's keeper"));
         }
-        // Keys go only to the keeper's own devices. With the root, a stranger's room could hold up a rotation.
-        let identity = client.identity().clone().with_root(None);
-        let keeper = Client::on(client.core.platform.clone(), client.core.config.clone(), identity);
-        keeper.add_nodes(&client.node_addresses());
-        Ok(Self { client: keeper, root: client.root() })
+        Ok(Self { client: Client { pins: None, ..client } })
     }
 
     /// Returns the service's newest identity, and adds one if there is none.
@@ -118,6 +113,7 @@ impl Keeper {
     /// Returns the service's newest identity. If the service has fewer than `count` live identities, one is added
     /// first.
     async fn ensure_newest_identity(&self, count: usize) -> Result<Identity, Error> {
+        let root = self.client.root().await?;
         let ServiceDevices { mut deployed, ended, .. } = self.load_service_devices().await?;
         let has_enough = deployed.len() >= count;
         let device = match deployed.pop() {
@@ -133,16 +129,21 @@ impl Keeper {
             }
         };
         self.share_keyrings_with(&device).await?;
-        Ok(device.with_root(self.root))
+        Ok(device.with_root(Some(root)))
     }
 
     async fn share_keyrings_with(&self, device: &Identity) -> Result<(), Error> {
-        let sealer = Sealer::with_store(self.client.clone(), KeyStore::in_memory());
+        // The sealer's empty store would adopt the nodes' root in place of one that the keeper has kept.
+        self.client.find_root().await?;
+        // Keys go only to the keeper's own devices, and also those of rooms that only the service's trust file allows.
+        let trust = Trust::default().accepting_any_creator();
+        let sealer = Sealer::with_store(self.client.clone(), KeyStore::in_memory()).trusting(trust);
         Box::pin(sealer.share_keyrings(device.device_id())).await.map(drop)
     }
 
     async fn end_devices(&self, devices: Vec<DeviceId>, reason: DeviceEnd) -> Result<EndedDevices, Error> {
-        let mut missing = Vec::new();
+        // An earlier call may have ended the devices without the confirmation of every node.
+        let mut missing = if devices.is_empty() { self.client.confirm_device_list().await? } else { Vec::new() };
         for device in &devices {
             missing = self.client.end_device(*device, reason).await?.missing;
         }

@@ -19,7 +19,7 @@ pub(super) const CA_REMEDY: &str =
 pub(super) const NODES_REMEDY: &str = "list the nodes as host:port with commas between them, such as n1:7400,n2:7400";
 const ROOT_REMEDY: &str = "ask an admin of the cluster for the fingerprint that `unibusctl trust root` prints";
 const TRUST_REMEDY: &str = "correct the trust file, or restore it from a copy. Only if both fail, move it away, which \
-    loses its pins and rules, and name each rule again: unibusctl trust export --encrypted FILTER --out FILE";
+    loses its pins and rules";
 
 /// Parses a certificate authority into plain PEM.
 pub(super) fn parse_ca(source: &str, text: &str) -> Result<String, CredentialsError> {
@@ -66,11 +66,6 @@ pub(super) fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
 /// Parses the fingerprint of a root of trust.
 pub(super) fn parse_root(source: &str, text: &str) -> Result<Root, CredentialsError> {
     text.parse().map_err(|why| CredentialsError::new(format!("{source}: {why}"), ROOT_REMEDY))
-}
-
-/// Returns whether the file beside an identity file asks to refuse the rooms of uncertified creators.
-pub(super) fn has_refusal_beside_identity(identity: &Path) -> Result<bool, CredentialsError> {
-    Root::has_refusal_beside(identity).map_err(|error| CredentialsError::new(error.to_string(), ROOT_REMEDY))
 }
 
 /// Reads the root of trust from the file beside an identity file; `None` if there is no such file.

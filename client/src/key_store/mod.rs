@@ -64,7 +64,7 @@ pub struct KeyStore {
 
 impl KeyStore {
     /// A store in a directory, which several programs of a device may share. If the directory is not writable, changes
-    /// last only as long as the program.
+    /// last only as long as the program, and a person's removals and revocations return an error once they are made.
     pub fn in_dir(dir: impl Into<PathBuf>) -> Self {
         Self { dir: Some(dir.into()), is_for_backup: false }
     }
@@ -73,6 +73,11 @@ impl KeyStore {
     /// rooms that keep their keys on the nodes (in keyrings), but not for forward-secret rooms.
     pub fn in_memory() -> Self {
         Self { dir: None, is_for_backup: false }
+    }
+
+    /// Returns whether the store is meant to be on disk.
+    pub(crate) fn has_directory(&self) -> bool {
+        self.dir.is_some()
     }
 
     /// Creates a view of the store in `dir` for reading a backup. It has the device's keys and pins without their

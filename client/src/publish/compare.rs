@@ -171,7 +171,8 @@ impl RoomPublisher {
     #[doc(hidden)]
     pub async fn recognises_repeat(&self, id: MessageId, since_ms: u64) -> Result<bool, Error> {
         let age_ms = self.client.core.cluster_ms().saturating_sub(since_ms);
-        let remembers_all = age_ms.saturating_add(CLOCK_MARGIN_MS) < self.room().id_window_ms;
+        let remembers_all = age_ms.saturating_add(CLOCK_MARGIN_MS) < self.room().id_window_ms
+            && self.room().ids_since_ms <= since_ms.saturating_sub(CLOCK_MARGIN_MS);
         Ok(remembers_all || self.find_ids(vec![id]).await?.iter().any(|found| !found.runs.is_empty()))
     }
 

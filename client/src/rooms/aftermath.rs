@@ -146,11 +146,12 @@ impl Unibus {
         let missing = match Box::pin(self.client.rekey_user(card)).await {
             Ok(replaced) => replaced.missing,
             // An earlier call has replaced the key, and may have left the other steps.
-            Err(error)
-                if error.code == ErrorCode::AlreadyExists
-                    && self.client.user(&card.handle).await?.user_key == card.user_key[..] =>
-            {
-                Vec::new()
+            Err(error) if error.code == ErrorCode::AlreadyExists => {
+                let user = self.client.user(&card.handle).await?;
+                if user.user_key != card.user_key[..] {
+                    return Err(error);
+                }
+                self.client.confirm_rekey(user).await?.missing
             }
             Err(error) => return Err(error),
         };
@@ -169,6 +170,7 @@ impl Unibus {
         Box::pin(aftermath.run(&mut report)).await.map_err(|error| {
             during(format!("so far only the nodes enforce what {user} has lost"))(error).after_partial_effect()
         })?;
+        Box::pin(self.keys.verifier().save_ends()).await?;
         Ok(report)
     }
 }

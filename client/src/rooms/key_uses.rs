@@ -131,9 +131,6 @@ impl Unibus {
             }
         }
 
-        if self.client.root().is_none() {
-            return Ok(uses);
-        }
         let listed = self.client.list_key_uses(&[KeyId::of(&key)], false).await?.certified;
         for path in listed.into_iter().flat_map(|listed| listed.paths) {
             let Some(link) = path.links.first() else { continue };
@@ -168,9 +165,10 @@ impl Unibus {
             for (_, role, key) in signed.members.into_iter().filter(|(user, ..)| user == holder.user) {
                 uses.push(holder.use_by(Some(&subject), Use::Membership(role), Some(key), &[]));
             }
+            let root = self.client.root().await?;
             for SignedChange { event, signer, is_in_effect } in signed.changes {
                 let gives = matches!(event.op(), RosterOp::Add | RosterOp::Role | RosterOp::Policy);
-                let adds_root = self.client.root().is_some_and(|root| event.subject_key_fingerprint == root.0[..]);
+                let adds_root = event.subject_key_fingerprint == root.0[..];
                 if is_in_effect && gives && !adds_root && event.actor_user == name && event.subject_user != name {
                     let device = event.actor_device.clone();
                     uses.push(holder.use_by(Some(&subject), Use::Change(event.into()), Some(signer), &device));
@@ -192,12 +190,12 @@ impl Unibus {
     }
 
     /// Finds the keys, devices and rights that a user has lost and whose end nobody has signed, with the users and rooms
-    /// that depend on them. It changes nothing. The plan is empty without a root, and until every node knows ends.
+    /// that depend on them. It changes nothing. The plan is empty in a cluster without a root.
     ///
     /// Fails with `FORBIDDEN` if there is something to end, and the caller is no certified admin without those keys.
     #[doc(hidden)]
     pub async fn plan_key_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
-        self.keys.verifier().exchange_ends().await?;
+        self.keys.verifier().load_ends().await?;
         Box::pin(self.client.plan_due_ends(user, ending)).await
     }
 

@@ -108,8 +108,8 @@ impl Unibus {
 
     /// Returns the room with this subject, and creates it first if it does not exist. The error is `ALREADY_EXISTS` if
     /// the existing room differs in a setting that `policy` names, or if the caller may not read it. It is `FORBIDDEN` if
-    /// the trust file would refuse the new room, or if a service or agent with a root of trust finds a room whose
-    /// creator is not entitled.
+    /// the trust file would refuse the new room, or if the existing room was created by another user who is not entitled to
+    /// it, and no admin has certified the room.
     ///
     /// A policy names `encrypt` and `persist`, the other switches that it turns on, and the limits that it sets. All other
     /// settings are left to the room's admins.
@@ -183,19 +183,18 @@ impl Unibus {
             found => found?,
         };
 
-        self.keys.verifier().check_creator(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
+        self.keys.verifier().check_adoption(&subject, parse_room_id(&found)?, found.policy.unwrap_or_default()).await?;
         expected::require_named_settings(&found, &settings, named)?;
 
         if settings.private {
             Box::pin(self.require_private_room(room)).await?;
-        } else if found.roster_height == 0 {
-            Box::pin(self.client.complete_room(&subject)).await?;
         }
         Ok(CreatedRoom { room: found, created: false })
     }
 
     async fn require_private_room(&self, room: &str) -> Result<(), Error> {
-        let Some(root) = self.client.root().filter(|root| *root != Root::of(self.identity())) else { return Ok(()) };
+        let root = self.client.find_root().await?.filter(|root| *root != Root::of(self.identity()));
+        let Some(root) = root else { return Ok(()) };
         let members = self.members(room).await?;
         let Some(spare) = members.iter().find(|member| member.key_fingerprint == root.0[..]) else { return Ok(()) };
         let message = format!(
@@ -232,7 +231,7 @@ impl Unibus {
         if !Box::pin(self.client.wants_spare_admin(&chain)).await? {
             return Ok(None);
         }
-        let added = self.client.append_spare_admin(chain.room.into(), &subject, &spare, |_| true).await?;
+        let added = self.client.append_spare_admin(chain.room.into(), &subject, &spare).await?;
         let Some(added) = added else { return Ok(None) };
         let history = Box::pin(self.keys().share_history(&subject, &spare)).await;
         // The spare admin can restore only the keys that it has, so it gets them whether or not the room shares its history.
@@ -271,7 +270,8 @@ impl Unibus {
     }
 
     /// Adds a member to a room, and gives the member the keys of earlier messages if the room shares its history or is a
-    /// work queue. A user whom this device already knows is added with the known key, so that a node cannot substitute another one.
+    /// work queue. The user's key must be certified, or have been verified on this device, so that a node cannot
+    /// substitute another one.
     ///
     /// Not cancel safe: a cancelled call may have added the member without sharing the history.
     ///
@@ -286,12 +286,8 @@ impl Unibus {
     pub async fn add_member(&self, room: &str, user: &str, role: RoomRole) -> Result<AddedMember, Error> {
         let subject = parse_subject(room)?;
         let user = parse_user(user)?;
-        let sealer = self.keys();
-        let added = match sealer.fingerprint_of(&user).await? {
-            Some(fingerprint) => self.client.add_known_member(&subject, &user, role, fingerprint).await?,
-            None => self.client.add_member(&subject, &user, role).await?,
-        };
-        let history = Box::pin(sealer.share_history(&subject, &user)).await;
+        let added = self.client.add_member(&subject, &user, role).await?;
+        let history = Box::pin(self.keys().share_history(&subject, &user)).await;
         Ok(AddedMember { sequence: Sequence(added.sequence), closed_messages: added.closed_messages, history })
     }
 

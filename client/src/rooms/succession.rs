@@ -46,8 +46,9 @@ impl Unibus {
             );
             return Err(invalid_error(&format!("hand over the rooms of {from}"), why));
         }
-        let current = self.fetch_active_key_fingerprint(to).await?;
-        let key = Box::pin(self.keys().fingerprint_of(to)).await?.unwrap_or(current);
+        // The lookup fails for a successor without access.
+        self.fetch_active_key_fingerprint(to).await?;
+        let key = Box::pin(self.keys().fingerprint_of(to)).await?;
         let mut dependencies = self.client.dependencies(from).await?;
         dependencies.sort_by(|one, other| one.subject.cmp(&other.subject));
 

@@ -1,7 +1,7 @@
-//! Fetches certificates, and verifies them against the root in the client's credentials.
+//! Fetches certificates, and verifies them against the client's root.
 
 use bytes::Bytes;
-use unibus_host::files::Root;
+use unibus_host::files::{Identity, Root};
 use unibus_macros::compiled_once;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::id::{Handle, RoomId};
@@ -53,6 +53,16 @@ pub struct RoomCreation {
 }
 
 impl RoomCreation {
+    /// Returns whether the user of `identity` has created the room, or the creator is entitled to it.
+    pub fn may_be_adopted_by(&self, identity: &Identity) -> bool {
+        self.standing.may_adopt(self.is_own(identity))
+    }
+
+    /// Returns whether the user of `identity` has created the room, with the current key or with an earlier one.
+    pub(crate) fn is_own(&self, identity: &Identity) -> bool {
+        self.standing.is_own(self.fingerprint == sha256(identity.user_key.as_bytes()), self.creator == identity.handle)
+    }
+
     /// Fails with `INVALID` if the room is one in which an agent answers a single user. Such a room cannot get a
     /// certificate of its own, because only the agent or that user may create it.
     pub fn check_certifiable(&self) -> Result<(), Error> {
@@ -69,15 +79,8 @@ impl RoomCreation {
 
 #[compiled_once]
 impl Client {
-    /// Returns the root of trust in this client's credentials. A client without a root neither checks nor signs
-    /// certificates.
-    #[doc(hidden)]
-    pub fn root(&self) -> Option<Root> {
-        self.identity().root()
-    }
-
     /// Returns the cluster's root of trust as a node reports it. A node can lie, so use the result only in hints for
-    /// people, and never adopt it as the root to trust.
+    /// people, and verify certificates against [`root`](Self::root).
     #[doc(hidden)]
     pub async fn cluster_root(&self) -> Result<Option<v1::ClusterRoot>, Error> {
         Ok(self.get_certificates(v1::GetCertificatesRequest::default()).await?.root)
@@ -91,34 +94,32 @@ impl Client {
         Ok(!answer.paths.is_empty() && answer.root.is_some_and(|root| root.fingerprint != fingerprint[..]))
     }
 
-    /// Returns the verified, self-signed certificate of the root of trust, or `None` if this client has no root. Fails
-    /// with `FORBIDDEN` if the cluster has another root, or none.
+    /// Returns the verified, self-signed certificate of the root of trust. Fails with `FORBIDDEN` if the cluster has
+    /// another root, or none.
     #[doc(hidden)]
-    pub async fn root_certificate(&self) -> Result<Option<Certified>, Error> {
-        let Some(root) = self.root() else { return Ok(None) };
+    pub async fn root_certificate(&self) -> Result<Certified, Error> {
+        let root = self.root().await?;
         let answer = self.fetch_certificates(root, root.0).await?;
         check_same_root(root, answer.root.as_ref())?;
         let certified = self.verify_certificate_paths(root.0, &answer.paths).await?;
-        certified
-            .map(Some)
-            .ok_or_else(|| node_lie_error(format!("a node reports the root {root}, but not its certificate")))
+        certified.ok_or_else(|| node_lie_error(format!("a node reports the root {root}, but not its certificate")))
     }
 
-    /// Returns the rights that verified certificates give to a user's key. Returns `None` if this client has no root,
-    /// or the key is not certified for that user. A path through a key that is known to have ended does not
-    /// count. Fails with `CORRUPT` if a node returns an invalid certificate.
+    /// Returns the rights that verified certificates give to a user's key. Returns `None` if the key is not certified
+    /// for that user. A path through a key that is known to have ended does not count.
+    ///
+    /// Fails with `CORRUPT` if a node returns an invalid certificate.
     #[doc(hidden)]
     pub async fn certified(&self, user: &Handle, fingerprint: [u8; 32]) -> Result<Option<Certified>, Error> {
-        let Some(root) = self.root() else { return Ok(None) };
-        let paths = self.fetch_certificates(root, fingerprint).await?.paths;
+        let paths = self.fetch_certificates(self.root().await?, fingerprint).await?.paths;
         Ok(self.verify_certificate_paths(fingerprint, &paths).await?.filter(|certified| certified.user == *user))
     }
 
-    /// Returns the fingerprint of the key that the nodes report for a user. If this client has a root, fails with
-    /// `FORBIDDEN` unless that key is certified.
+    /// Returns the fingerprint of the key that the nodes report for a user. Fails with `FORBIDDEN` unless that key
+    /// is certified.
     pub(crate) async fn fetch_reported_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
         let fingerprint = sha256(&self.device_list(user).await?.user_key);
-        if self.root().is_none() || self.certified(user, fingerprint).await?.is_some() {
+        if self.certified(user, fingerprint).await?.is_some() {
             return Ok(fingerprint);
         }
         let message = format!(
@@ -128,21 +129,19 @@ impl Client {
         Err(self.not_certified_error(message).await)
     }
 
-    /// Returns the fingerprint of the user's key that this client may put into a signed event. If the client has a
-    /// root, the key must be certified, or have been verified on this device.
+    /// Returns the fingerprint of the user's key that this client may put into a signed event. The key must be
+    /// certified, or have been verified on this device.
     pub(crate) async fn fetch_signable_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
-        if let Some(pins) = self.pins.as_ref().filter(|_| self.root().is_some())
-            && let Some(fingerprint) = pins.key_of(user).await?
-        {
-            return Ok(fingerprint);
+        match &self.pins {
+            Some(pins) => pins.key_of(user).await,
+            None => self.fetch_reported_fingerprint(user).await,
         }
-        self.fetch_reported_fingerprint(user).await
     }
 
     /// Creates the `FORBIDDEN` error for a missing certificate, with `message` as its text. If the real cause is that
     /// the cluster has another root, returns the error for that instead.
     pub(crate) async fn not_certified_error(&self, message: String) -> Error {
-        let other_root = match (self.root(), self.cluster_root().await) {
+        let other_root = match (self.known_root(), self.cluster_root().await) {
             (Some(root), Ok(found)) => check_same_root(root, found.as_ref()).err(),
             _ => None,
         };
@@ -170,7 +169,8 @@ impl Client {
         id: Option<RoomId>,
         ended: Option<&EndedKeys>,
     ) -> Result<RoomCreation, Error> {
-        let answer = self.get_room_creation(id.map_or_else(|| subject.into(), RoomKey::from)).await?;
+        let root = self.find_root().await?;
+        let answer = self.get_room_creation(id.map_or_else(|| subject.into(), RoomKey::from), root).await?;
         let first = answer.creation.unwrap_or_default();
         let signed = first.event.unwrap_or_default();
         let signer = first.actor.unwrap_or_default();
@@ -183,12 +183,13 @@ impl Client {
 
         let event = signed.decode_unverified::<RosterEvent>().unwrap_or_default();
         let hash = signed.payload_hash();
-        let GetCertificatesResponse { paths, root, .. } = answer.creator.unwrap_or_default();
-        self.notice_key_ends(root.map_or(0, |root| root.key_ends)).await;
+        let GetCertificatesResponse { paths, root: reported, .. } = answer.creator.unwrap_or_default();
+        self.notice_key_ends(reported.map_or(0, |reported| reported.key_ends)).await?;
         let key = CreatorStanding::certified_hash(&creation, &paths);
-        let certified = match ended {
-            Some(ended) => self.verify_paths_under(key, &paths, ended)?,
-            None => self.verify_certificate_paths(key, &paths).await?,
+        let certified = match (root, ended) {
+            (None, _) => None,
+            (Some(root), Some(ended)) => self.verify_paths_under(root, key, &paths, ended)?,
+            (Some(_), None) => self.verify_certificate_paths(key, &paths).await?,
         };
 
         let has_ended = |id| ended.map_or_else(|| self.has_ended(id), |ended| ended.has_ended(id));
@@ -209,8 +210,8 @@ impl Client {
         })
     }
 
-    async fn get_room_creation(&self, room: RoomKey) -> Result<v1::GetRoomCreationResponse, Error> {
-        let request = v1::GetRoomCreationRequest { room: Some(room.wire()), root: root_bytes(self.root()) };
+    async fn get_room_creation(&self, room: RoomKey, root: Option<Root>) -> Result<v1::GetRoomCreationResponse, Error> {
+        let request = v1::GetRoomCreationRequest { room: Some(room.wire()), root: root_bytes(root) };
         self.core.room_creation_get(&self.core.target(Target::Any), request).await
     }
 
@@ -222,12 +223,12 @@ impl Client {
 
     async fn get_certificates(&self, request: v1::GetCertificatesRequest) -> Result<GetCertificatesResponse, Error> {
         let answer = self.core.certificates_get(&self.core.target(Target::Any), request).await?;
-        self.notice_key_ends(answer.root.as_ref().map_or(0, |root| root.key_ends)).await;
+        self.notice_key_ends(answer.root.as_ref().map_or(0, |root| root.key_ends)).await?;
         Ok(answer)
     }
 
     /// Verifies certificate paths from `key` to this client's root, and returns the rights that they give. Returns
-    /// `None` if there is no path that avoids the known ends, or the client has no root.
+    /// `None` if there is no path that avoids the known ends.
     pub(crate) async fn verify_certificate_paths(
         &self,
         key: [u8; 32],
@@ -238,17 +239,17 @@ impl Client {
             true => Box::pin(self.ends_outliving_restores(|_, end| !end.is_permanent())).await?,
             false => EndedKeys::default(),
         };
-        self.verify_paths_under(key, paths, &ended)
+        self.verify_paths_under(self.root().await?, key, paths, &ended)
     }
 
     /// Like [`verify_certificate_paths`](Self::verify_certificate_paths), with `ended` in place of the known ends.
     pub(crate) fn verify_paths_under(
         &self,
+        root: Root,
         key: [u8; 32],
         paths: &[CertificatePath],
         ended: &EndedKeys,
     ) -> Result<Option<Certified>, Error> {
-        let Some(root) = self.root() else { return Ok(None) };
         verify_unended_certificates(self.cluster_id(), &root.0, &key, paths, ended)
             .map_err(|why| node_lie_error(format!("certificates of the key {}: {why}", hex::encode(key))))
     }
@@ -265,7 +266,7 @@ pub(crate) fn root_bytes(root: Option<Root>) -> Bytes {
 }
 
 /// Fails with `FORBIDDEN` unless the root that the cluster reports (`found`) is `root`. The error does not name the
-/// reported root, so that nobody adopts a root on a node's word.
+/// reported root, so that nobody replaces a root on a node's word.
 pub(crate) fn check_same_root(root: Root, found: Option<&v1::ClusterRoot>) -> Result<(), Error> {
     let advice = match found {
         Some(found) if found.fingerprint == root.0[..] => return Ok(()),

@@ -10,6 +10,7 @@ use unibus_proto::id::{ClusterId, ProducerId, RequestId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
+use super::root::KeptRoot;
 use super::signing::{Pins, RosterChain};
 use crate::transport::core::Core;
 use crate::transport::nodes::Target;
@@ -30,6 +31,8 @@ pub struct Client {
     /// Checks each membership change that this client signs against what the device remembers, and records the change
     /// afterwards. `None` unless the client is bound to a key store.
     pub(crate) pins: Option<Arc<dyn Pins>>,
+    /// The key store's record of an adopted root. With `None`, such a root is kept only in memory.
+    pub(crate) kept_root: Option<Arc<KeptRoot>>,
     /// The state of the membership history of the room that this client changed last. It is cached, so that a series of
     /// changes reads that history only once.
     pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
@@ -42,6 +45,7 @@ impl Clone for Client {
             consumers_of: self.consumers_of.clone(),
             without_admin_rights: self.without_admin_rights,
             pins: self.pins.clone(),
+            kept_root: self.kept_root.clone(),
             last_chain: self.last_chain.clone(),
         }
     }
@@ -84,15 +88,17 @@ impl Client {
             consumers_of: None,
             without_admin_rights: false,
             pins: None,
+            kept_root: None,
             last_chain: Arc::default(),
         }
     }
 
     /// Creates a client for another identity, with the same nodes and settings. It signs in with its first call. An
-    /// identity without a root of trust inherits this client's root, and every identity the ends of keys that it knows.
+    /// identity without a root of trust inherits the one that this client has [found](Self::find_root) so far, and
+    /// every identity the ends of keys that it knows.
     #[doc(hidden)]
     pub fn as_user(&self, identity: Identity) -> Self {
-        let root = identity.root().or(self.root());
+        let root = identity.root().or(self.known_root());
         let identity = identity.with_root(root).with_ended_keys(&self.known_ends());
         Self::on(self.core.platform.clone(), self.core.config.clone(), identity)
     }

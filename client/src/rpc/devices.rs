@@ -4,7 +4,6 @@
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use unibus_host::files::Identity;
-use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
@@ -56,7 +55,8 @@ impl Client {
     }
 
     /// Retires or revokes one of the caller's devices permanently. Needs the user key. A retired device can be revoked
-    /// later, but a revoked one cannot become merely retired.
+    /// later, but a revoked one cannot become merely retired. If the key store cannot save the change, the call fails
+    /// after it has made it.
     pub async fn end_device(
         &self,
         device: DeviceId,
@@ -82,17 +82,16 @@ impl Client {
             }
         };
         let published = self.change_own_device_list(Vec::new(), end).await?;
-        // A stolen device must be revocable without a usable key store.
-        if let Some(pins) = &self.pins
-            && let Err(error) = pins.record_device_end(device).await
-        {
-            self.core.warn(WarningCode::NotSaved.with(format!(
-                "device {device} is disabled, but this device could not save that in its key store, and would give it \
-                 keys again after a restore. Repair the key store, and repeat the revocation or retirement: {}",
-                error.message
-            )));
+        // This comes last, because a stolen device must be revocable without a usable key store.
+        if let Some(pins) = &self.pins {
+            pins.record_device_end(device).await?;
         }
         Ok(published)
+    }
+
+    /// Asks all nodes to confirm the caller's newest device list. Returns a description of each one that has not.
+    pub(crate) async fn confirm_device_list(&self) -> Result<Vec<String>, Error> {
+        Ok(self.change_own_device_list(Vec::new(), |_, _| false).await?.missing)
     }
 
     /// Returns the user's private signing key. Fails with `FORBIDDEN` if this device does not have it.
@@ -111,7 +110,8 @@ impl Client {
 
     /// Applies `change` to the caller's newest device list, then signs and publishes the result with the bundles in
     /// `fresh`. Retries if a concurrent change came first. `change` also gets the bundles of the active devices, and
-    /// returns whether it changed anything.
+    /// returns whether it changed anything. An unchanged list is published again, so that the answer names the nodes that
+    /// still lack it.
     async fn change_own_device_list(
         &self,
         fresh: Vec<Signed>,
@@ -128,12 +128,14 @@ impl Client {
                     list.user
                 )));
             }
-            if !change(&mut list, &bundles) {
-                return Ok(v1::PublishDeviceListResponse { version: list.version, missing: Vec::new() });
-            }
-            list.version += 1;
-            list.previous_hash = Bytes::copy_from_slice(&newest.payload_hash());
-            match self.publish_device_list(Signed::sign(self.cluster_id(), &list, &[signer]), fresh.clone()).await {
+            let signed = if change(&mut list, &bundles) {
+                list.version += 1;
+                list.previous_hash = Bytes::copy_from_slice(&newest.payload_hash());
+                Signed::sign(self.cluster_id(), &list, &[signer])
+            } else {
+                newest
+            };
+            match self.publish_device_list(signed, fresh.clone()).await {
                 Err(error) if error.code == ErrorCode::SequenceMismatch && tries < LIST_CHANGE_ATTEMPTS_MAX => {
                     tries += 1
                 }

@@ -1,6 +1,7 @@
 //! Learns the ends of keys from the nodes. Answers about rosters and certificates carry a short hash of the nodes' set,
 //! so a client asks only when there is news.
 
+use unibus_host::files::Root;
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::v1::{self, KeyEnd, KeyEndProof};
 use unibus_trust::{has_entitled_signer, learn_key_ends, signer_ids, verify_key_end};
@@ -28,18 +29,20 @@ impl Client {
         self.core.ends.lock().keys().clone()
     }
 
-    /// Fetches the new ends if `marks`, which a node has reported, shows that there are some. A failure is ignored,
-    /// because a node could as well withhold them. The next answer causes another attempt.
-    pub(crate) async fn notice_key_ends(&self, marks: u64) {
-        let is_news = self.root().is_some() && self.core.ends.lock().may_lack(marks);
-        if is_news && Box::pin(self.fetch_key_ends()).await.is_ok() {
+    /// Fetches the new ends if `marks`, which a node has reported, shows that there are some. A client that has
+    /// no root yet cannot verify them, and a later answer causes the fetch.
+    pub(crate) async fn notice_key_ends(&self, marks: u64) -> Result<(), Error> {
+        // A backup lists no ends.
+        let is_news = self.core.ends.lock().may_lack(marks) && self.core.platform.saved_cluster().is_none();
+        if let Some(root) = self.known_root().filter(|_| is_news) {
+            Box::pin(self.fetch_key_ends(root)).await?;
             self.core.ends.lock().fetched_marks = marks;
         }
+        Ok(())
     }
 
     /// Fetches and verifies the ends that this client lacks.
-    pub(crate) async fn fetch_key_ends(&self) -> Result<(), Error> {
-        let Some(root) = self.root() else { return Ok(()) };
+    pub(crate) async fn fetch_key_ends(&self, root: Root) -> Result<(), Error> {
         let before = &self.known_ends();
         let proofs = list_all(|page_token| async move {
             let request = v1::ListKeyEndsRequest { known: before.marks().collect(), page_token };
@@ -59,7 +62,8 @@ impl Client {
         id: KeyId,
         proof: Option<KeyEndProof>,
     ) -> Result<Option<KeyEnd>, Error> {
-        let (Some(root), Some(proof)) = (self.root(), proof) else { return Ok(None) };
+        let Some(proof) = proof else { return Ok(None) };
+        let root = self.root().await?;
         // A thief could sign other rights under the time of a genuine end of the thief's own key.
         let is_by_itself = proof.issuer.iter().flat_map(signer_ids).any(|signer| signer == id);
         let end =

@@ -10,6 +10,7 @@ pub(crate) mod paging;
 pub(crate) mod positions;
 pub(crate) mod restore;
 pub(crate) mod rooms;
+pub(crate) mod root;
 pub(crate) mod signing;
 pub(crate) mod spare_admin;
 pub(crate) mod status;

@@ -13,6 +13,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{self, RoomPolicy, RoomRole, RosterEvent, RosterOp, room_ref};
 use unibus_proto::validate::check_id_window;
 
+use super::root::no_root_error;
+use super::signing::RosterChain;
 use crate::rpc::paging::list_all;
 use crate::transport::nodes::Target;
 use crate::transport::platform::random;
@@ -57,6 +59,13 @@ impl RoomKey {
             Self::Subject(subject) => room_ref::Room::Subject(subject.as_str().into()),
         };
         v1::RoomRef { room: Some(room) }
+    }
+
+    pub(super) fn as_subject(&self) -> Option<&Subject> {
+        match self {
+            Self::Id(_) => None,
+            Self::Subject(subject) => Some(subject),
+        }
     }
 
     /// Returns whether `message` belongs to this room, according to the node that delivered it.
@@ -212,11 +221,12 @@ impl Client {
     /// Creates a room with these settings. The field `keyrings` of the returned room says whether the room uses
     /// keyrings.
     ///
-    /// A client with a root then adds the [spare admin](Self::spare_admin), unless the room is private, forward-secret
-    /// or for an agent's answers. [`complete_room`](Self::complete_room) repeats that step after an interruption.
+    /// The [spare admin](Self::spare_admin) joins in the same step, unless the room is private, forward-secret or for an
+    /// agent's answers.
     #[doc(hidden)]
     pub async fn create_room_with(&self, subject: &Subject, settings: RoomSettings) -> Result<CreatedRoom, Error> {
         check_settings(&format!("create room {subject}"), &settings, None)?;
+        self.root_for_room(subject, settings.policy).await?;
         let RoomSettings { policy, until_acked, keyrings, guests, private, .. } = settings;
         let spare = Box::pin(self.spare_admin_for(subject, &settings)).await?;
         let id = new_room_id(self.core.signing_ms(), random(&self.core.platform));
@@ -236,18 +246,24 @@ impl Client {
             ..RosterEvent::default()
         };
         let (event, actor) = self.sign_event(event).await?;
-        let request = v1::CreateRoomRequest { event: Some(event.clone()), actor: Some(actor.clone()) };
+        let addition = match &spare {
+            Some(spare) => Some(Box::pin(self.sign_spare_admin(id, &event, spare)).await?),
+            None => None,
+        };
+        let request = v1::CreateRoomRequest {
+            event: Some(event.clone()),
+            actor: Some(actor.clone()),
+            spare_admin: addition.clone(),
+        };
         let answer = self.core.create(&self.core.target(Target::Any), request).await?;
 
-        let mut room = answer.room.unwrap_or_default();
+        let room = answer.room.unwrap_or_default();
         if let Some(pins) = self.pins.as_ref().filter(|_| policy.encrypt || policy.sign)
             && !unibus_trust::mutants::is("own-room-unpinned")
         {
-            let creation = v1::RosterEntry { event: Some(event), actor: Some(actor), sequence: 0 };
-            pins.record_creation(id, creation, room.history).await?;
-        }
-        if let Some(spare) = spare {
-            room = Box::pin(self.add_spare_admin_to_new_room(subject, id, &spare)).await?.unwrap_or(room);
+            let entry = |event| v1::RosterEntry { event: Some(event), actor: Some(actor.clone()), sequence: 0 };
+            let entries = [event].into_iter().chain(addition).map(entry).collect();
+            pins.record_creation(id, entries, room.history).await?;
         }
         let room = v1::Room { room_id: id.to_bytes(), subject: subject.to_string(), ..room };
         Ok(CreatedRoom { room, created: answer.created })
@@ -309,7 +325,7 @@ impl Client {
     ) -> Result<v1::ReadRosterResponse, Error> {
         let request = v1::ReadRosterRequest { room: Some(room.wire()), from_height, page_size: PAGE_MAX, from_epoch };
         let page = self.core.read_roster(&self.core.target(Target::Any), request).await?;
-        self.notice_key_ends(page.key_ends).await;
+        self.notice_key_ends(page.key_ends).await?;
         Ok(page)
     }
 
@@ -325,8 +341,8 @@ impl Client {
         self.core.fetch_range(&self.core.target(Target::Any), request).await
     }
 
-    /// Adds a member under the user key that the cluster reports for that user. If this client has a root, fails with
-    /// `FORBIDDEN` unless the key is certified for the user, or was verified on this device.
+    /// Adds a member under the user key that the cluster reports for that user. Fails with `FORBIDDEN` unless the key
+    /// is certified for the user, or was verified on this device.
     #[doc(hidden)]
     pub async fn add_member(
         &self,
@@ -334,8 +350,31 @@ impl Client {
         user: &Handle,
         role: RoomRole,
     ) -> Result<v1::AppendRosterResponse, Error> {
+        if self.find_root().await?.is_none() {
+            return Box::pin(self.add_plaintext_member(room.into(), user, role)).await;
+        }
         let fingerprint = Box::pin(self.fetch_signable_fingerprint(user)).await?;
         self.add_known_member(room, user, role, fingerprint).await
+    }
+
+    /// Adds a member under an uncertified key, in a cluster without a root. It refuses an encrypted or signed room itself,
+    /// because a node could report a root by the time that the event is signed.
+    async fn add_plaintext_member(
+        &self,
+        room: RoomKey,
+        user: &Handle,
+        role: RoomRole,
+    ) -> Result<v1::AppendRosterResponse, Error> {
+        let fingerprint = sha256(&self.device_list(user).await?.user_key);
+        if let Some(pins) = &self.pins
+            && pins.doubts_key(user, fingerprint).await?
+        {
+            return Err(no_root_error());
+        }
+        let change = |chain: &RosterChain| {
+            (!chain.policy.encrypt && !chain.policy.sign).then(|| addition_event(user, role, fingerprint))
+        };
+        self.append_optional_event(&room, room.as_subject(), change).await?.ok_or_else(no_root_error)
     }
 
     /// Adds a member under the user key whose SHA-256 is `fingerprint`. The nodes refuse the change if the user has
@@ -348,9 +387,7 @@ impl Client {
         role: RoomRole,
         fingerprint: [u8; 32],
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let subject_key_fingerprint = Bytes::copy_from_slice(&fingerprint);
-        let change = RosterEvent { role: role.into(), subject_key_fingerprint, ..roster_event_about(user) };
-        self.append_roster_event(room.into(), |_| RosterEvent { op: RosterOp::Add.into(), ..change.clone() }).await
+        self.append_roster_event(room.into(), |_| addition_event(user, role, fingerprint)).await
     }
 
     /// Removes a member, who can no longer read or publish in the room.
@@ -483,6 +520,15 @@ fn new_room_id(now_ms: u64, mut random: [u8; 16]) -> RoomId {
 /// Returns whether, according to the nodes, the caller is a guest of an encrypted room, who may publish but not read.
 pub(crate) fn is_guest_in(room: &v1::Room) -> bool {
     room.guests && room.own_role() == RoomRole::Unspecified
+}
+
+fn addition_event(user: &Handle, role: RoomRole, fingerprint: [u8; 32]) -> RosterEvent {
+    RosterEvent {
+        op: RosterOp::Add.into(),
+        role: role.into(),
+        subject_key_fingerprint: Bytes::copy_from_slice(&fingerprint),
+        ..roster_event_about(user)
+    }
 }
 
 fn removal_event(_: RoomPolicy) -> RosterEvent {

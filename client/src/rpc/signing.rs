@@ -103,17 +103,25 @@ pub(crate) trait Pins: Send + Sync {
         event: &RosterEvent,
     ) -> BoxFuture<'a, Result<Option<PinRecorder<'a>>, Error>>;
 
-    /// Returns the fingerprint of the key that the device trusts for a user, or `None` if the device knows no key of
-    /// that user.
-    fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>>;
+    /// Returns the fingerprint of the key that the device trusts for a user. Fails with `FORBIDDEN` if it trusts none.
+    fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<[u8; 32], Error>>;
+
+    /// Returns whether the device has a reason to doubt that `key` is the user's, so that the key needs a certificate
+    /// even for a plaintext room.
+    fn doubts_key<'a>(&'a self, user: &'a Handle, key: [u8; 32]) -> BoxFuture<'a, Result<bool, Error>>;
 
     /// Returns the latest signed creation time among the rooms that the device pins, or has pinned, under `subject`, in
     /// milliseconds since the Unix epoch.
     fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>>;
 
-    /// Pins an encrypted or signed room that the device has created. `history` is the cluster's current history number,
-    /// which each restore changes.
-    fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>>;
+    /// Pins an encrypted or signed room that the device has created with the events in `entries`. `history` is the
+    /// cluster's current history number, which each restore changes.
+    fn record_creation(
+        &self,
+        room: RoomId,
+        entries: Vec<RosterEntry>,
+        history: u64,
+    ) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Pins that the device has retired or revoked another device of its user, which then gets no keys from it.
     fn record_device_end(&self, device: DeviceId) -> BoxFuture<'_, Result<(), Error>>;
@@ -161,6 +169,7 @@ impl Client {
         id: RoomId,
         room: &v1::Room,
     ) -> Result<Option<RosterChain>, Error> {
+        let root = self.find_root().await?;
         let mut page = Vec::new().into_iter();
         loop {
             let next_height = chain.as_ref().map_or(0, |chain| chain.height + 1);
@@ -170,8 +179,7 @@ impl Client {
             if page.as_slice().is_empty() {
                 page = self.roster(id, next_height).await?.into_iter();
             }
-            chain =
-                page.next().and_then(|entry: RosterEntry| RosterChain::after(chain, id, &entry.event?, self.root()));
+            chain = page.next().and_then(|entry: RosterEntry| RosterChain::after(chain, id, &entry.event?, root));
             if chain.is_none() {
                 return Ok(None);
             }
@@ -185,11 +193,7 @@ impl Client {
         key: RoomKey,
         change: impl Fn(RoomPolicy) -> RosterEvent,
     ) -> Result<v1::AppendRosterResponse, Error> {
-        let subject = match &key {
-            RoomKey::Subject(subject) => Some(subject),
-            RoomKey::Id(_) => None,
-        };
-        self.append_event_checking_subject(&key, subject, change).await
+        self.append_event_checking_subject(&key, key.as_subject(), change).await
     }
 
     /// Like [`append_roster_event`](Self::append_roster_event), for a room that must have `subject` if one is given.
@@ -241,6 +245,8 @@ impl Client {
         chain: &RosterChain,
         event: RosterEvent,
     ) -> Result<Option<v1::AppendRosterResponse>, Error> {
+        let policy = event.policy.filter(|policy| policy.encrypt || policy.sign).unwrap_or(chain.policy);
+        let root = self.root_for_room(&chain.subject, policy).await?;
         let mut recorder = None;
         if let Some(pins) = &self.pins {
             let Some(approved) = pins.approve(chain, &event).await? else { return Ok(None) };
@@ -256,7 +262,7 @@ impl Client {
         };
         let Some(answer) = answer else { return Ok(None) };
 
-        *self.last_chain.lock() = RosterChain::after(Some(chain.clone()), chain.room, &event, self.root());
+        *self.last_chain.lock() = RosterChain::after(Some(chain.clone()), chain.room, &event, root);
         if let Some(record) = recorder {
             record(RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence }).await?;
         }

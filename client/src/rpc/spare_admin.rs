@@ -4,7 +4,7 @@ use unibus_host::files::Root;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{AppendRosterResponse, Room, RoomRole, RosterEvent, RosterOp};
+use unibus_proto::v1::{AppendRosterResponse, RoomRole, RosterEvent, RosterOp, Signed};
 
 use super::certificates::root_bytes;
 use super::rooms::{RoomKey, RoomSettings};
@@ -34,21 +34,19 @@ impl RosterChain {
         let settings = RoomSettings::new(self.policy).keyrings(self.keyrings).private(self.spare_admin == Some(false));
         !self.root_was_ever_member && settings.takes_spare_admin(&self.subject)
     }
-
-    /// Returns whether the room's creation was interrupted: the creator chose to add the spare admin, but the roster
-    /// has no event after the creation.
-    fn is_incomplete(&self) -> bool {
-        self.height == 0 && self.spare_admin == Some(true)
-    }
 }
 
 #[compiled_once]
 impl Client {
     /// Returns the verified handle of the spare admin: the user of the root of trust, who is a second admin of new
-    /// rooms. Returns `None` if this client has no root, or the root was created without that role.
+    /// rooms. Returns `None` if the cluster has no root, or the root was created without that role.
     #[doc(hidden)]
     pub async fn spare_admin(&self) -> Result<Option<Handle>, Error> {
-        Ok(self.root_certificate().await?.filter(|root| root.is_spare_admin).map(|root| root.user))
+        if self.find_root().await?.is_none() {
+            return Ok(None);
+        }
+        let root = self.root_certificate().await?;
+        Ok(root.is_spare_admin.then_some(root.user))
     }
 
     /// Returns the spare admin to add to a new room, or `None` if the room gets none or the caller is the root.
@@ -57,46 +55,27 @@ impl Client {
         subject: &Subject,
         settings: &RoomSettings,
     ) -> Result<Option<Handle>, Error> {
-        let is_root = self.root() == Some(Root::of(self.identity()));
+        let is_root = self.find_root().await? == Some(Root::of(self.identity()));
         if is_root || !settings.takes_spare_admin(subject) {
             return Ok(None);
         }
         self.spare_admin().await
     }
 
-    /// Adds the spare admin to a room that this client has just created. Returns the updated room, or `None` if nothing
-    /// changed.
-    pub(super) async fn add_spare_admin_to_new_room(
+    /// Signs the event that adds the spare admin to the room `id` together with its signed `creation`.
+    pub(super) async fn sign_spare_admin(
         &self,
-        subject: &Subject,
         id: RoomId,
+        creation: &Signed,
         spare: &Handle,
-    ) -> Result<Option<Room>, Error> {
-        let added = self.append_spare_admin(id.into(), subject, spare, |_| true).await.map_err(|error| {
-            let message = format!(
-                "room {subject} was created, but may lack its spare admin {spare}: {}; to add it, call `ensure_room`, or \
-                 repeat `unibusctl room create`",
-                error.message
-            );
-            Error { message, ..error }.after_partial_effect()
-        })?;
-        Ok(added.and_then(|added| added.room))
-    }
-
-    /// Adds the spare admin to a room of the caller whose creation was interrupted before that step. Returns false for
-    /// any other room.
-    #[doc(hidden)]
-    pub async fn complete_room(&self, subject: &Subject) -> Result<bool, Error> {
-        if self.root().is_none() {
-            return Ok(false);
-        }
-        let room = self.room(subject).await?;
-        let is_new = room.roster_height == 0 && room.own_role() == RoomRole::Admin;
-        if !is_new || !self.verify_chain(&room, Some(subject)).await?.is_incomplete() {
-            return Ok(false);
-        }
-        let Some(spare) = self.spare_admin().await? else { return Ok(false) };
-        Ok(self.append_spare_admin(subject.into(), subject, &spare, RosterChain::is_incomplete).await?.is_some())
+    ) -> Result<Signed, Error> {
+        let event = RosterEvent {
+            room_id: id.to_bytes(),
+            height: 1,
+            previous_hash: creation.payload_hash().to_vec().into(),
+            ..addition_of(spare, self.root().await?)
+        };
+        Ok(self.sign_event(event).await?.0)
     }
 
     /// Returns the subjects of the rooms that the caller administers and to which it can [add the spare
@@ -122,7 +101,10 @@ impl Client {
     /// Returns whether the recovery user should be added to a room as a second admin (the spare admin). That is so if
     /// the room lacks that user, and no admin has opted out by removing an earlier recovery user.
     pub(crate) async fn wants_spare_admin(&self, chain: &RosterChain) -> Result<bool, Error> {
-        let Some(root) = self.root().filter(|_| chain.lacks_spare_admin()) else { return Ok(false) };
+        if !chain.lacks_spare_admin() {
+            return Ok(false);
+        }
+        let root = self.root().await?;
         if chain.members.awaits_key(root.0) {
             return Ok(true);
         }
@@ -144,31 +126,34 @@ impl Client {
         let removal = RosterEvent {
             op: RosterOp::Remove.into(),
             subject_user: user.to_string(),
-            returning_key: root_bytes(self.root()),
+            returning_key: root_bytes(Some(self.root().await?)),
             ..RosterEvent::default()
         };
         self.append_roster_event(subject.into(), |_| removal.clone()).await.map(drop)
     }
 
-    /// Adds the recovery user to a room as a second admin (the spare admin), if the room lacks that user and
-    /// `is_wanted` returns true. The decision and the signed event use the same verified membership history, so a node
-    /// cannot substitute another room in between.
+    /// Adds the recovery user to a room as a second admin (the spare admin), if the room lacks that user. The
+    /// decision and the signed event use the same verified membership history, so a node cannot substitute another room
+    /// in between.
     pub(crate) async fn append_spare_admin(
         &self,
         room: RoomKey,
         subject: &Subject,
         spare: &Handle,
-        is_wanted: fn(&RosterChain) -> bool,
     ) -> Result<Option<AppendRosterResponse>, Error> {
-        let change = |chain: &RosterChain| {
-            (chain.lacks_spare_admin() && is_wanted(chain)).then(|| RosterEvent {
-                op: RosterOp::Add.into(),
-                role: RoomRole::Admin.into(),
-                subject_user: spare.to_string(),
-                subject_key_fingerprint: root_bytes(self.root()),
-                ..RosterEvent::default()
-            })
-        };
+        let root = self.root().await?;
+        let change = |chain: &RosterChain| chain.lacks_spare_admin().then(|| addition_of(spare, root));
         Box::pin(self.append_optional_event(&room, Some(subject), change)).await
+    }
+}
+
+/// Returns the unsigned event that makes the user of `root` an admin of a room, without its place in the roster.
+fn addition_of(spare: &Handle, root: Root) -> RosterEvent {
+    RosterEvent {
+        op: RosterOp::Add.into(),
+        role: RoomRole::Admin.into(),
+        subject_user: spare.to_string(),
+        subject_key_fingerprint: root_bytes(Some(root)),
+        ..RosterEvent::default()
     }
 }

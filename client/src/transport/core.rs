@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::{Request, Response, Status};
-use unibus_host::files::Identity;
+use unibus_host::files::{Identity, Root};
 use unibus_host::warning::Warning;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId};
@@ -44,6 +44,8 @@ pub(crate) struct Core {
     pub config: ClientConfig,
     pub identity: Identity,
     pub cluster: OnceLock<ClusterId>,
+    /// The root of trust: that of the identity, or else the one that the client has adopted.
+    pub root: OnceLock<Root>,
     /// This device's id, and the proof of identity that accompanies each event that it signs. The proof is cached,
     /// because it never changes and costs as much as signing an event.
     pub proof: OnceLock<(DeviceId, ActorProof)>,
@@ -116,6 +118,7 @@ impl Core {
             platform: platform.for_client().unwrap_or(platform),
             config,
             ends: Mutex::new(KnownEnds::new(identity.ended_keys().clone())),
+            root: identity.root().map_or_else(OnceLock::new, OnceLock::from),
             identity,
             cluster,
             proof: OnceLock::new(),

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use tonic::metadata::{Ascii, MetadataValue};
-use unibus_proto::feature::{BASE_LEVEL, CLIENT_LEVEL, FEATURE_LEVEL};
+use unibus_proto::feature::{BASE_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::ClusterId;
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::signed::Document;
@@ -210,7 +210,7 @@ impl Core {
             issued_ms: challenge.now_ms,
             expires_ms: challenge.now_ms.saturating_add(lifetime_ms),
             node_id: challenge.node_id,
-            client_level: CLIENT_LEVEL,
+            client_level: FEATURE_LEVEL,
         };
         Ok(Signed::sign(self.check_cluster_id(challenge)?, &claims, &[&self.identity.device_key]))
     }

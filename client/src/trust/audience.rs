@@ -46,7 +46,7 @@ impl Verifier {
             let met = self.read(list_pinned_users).await?;
             let known = self.load_user_pins(&met).await?;
             let Some(mut answer) = self.fetch_audience(rooms, room).await? else { continue };
-            self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await;
+            self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await?;
             self.read_roster_from_page(rooms, room, answer.roster.take()).await?;
 
             let roster = &rooms[room];

@@ -5,6 +5,7 @@ use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_trust::{Roster, VerifiedDevices, mutants};
 
+use super::own_changes::unsaved_removal_error;
 use super::verifier::Verifier;
 use crate::key_store::Records;
 use crate::{Error, ErrorCode, Reason};
@@ -19,24 +20,34 @@ pub(crate) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error>
 impl Verifier {
     /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
     pub(crate) async fn ended_keys(&self) -> Result<EndedKeys, Error> {
+        self.client.find_root().await?;
         self.exchange_ends().await?;
-        if self.client.root().is_some() {
-            self.client.cluster_root().await?;
-        }
+        self.client.cluster_root().await?;
         self.exchange_ends().await?;
         Ok(self.client.known_ends())
     }
 
+    /// Gives the client the ends in the key store, and returns them. Fails if the store cannot be read.
+    pub(crate) async fn load_ends(&self) -> Result<EndedKeys, Error> {
+        let store = self.store().await?;
+        store.check_visible()?;
+        let stored = if store.exists() { self.read(load_ended_keys).await? } else { EndedKeys::default() };
+        self.client.core.ends.lock().merge(&stored);
+        Ok(stored)
+    }
+
     /// Gives the client the ends in the key store, and the key store those that the client has learnt.
     pub(crate) async fn exchange_ends(&self) -> Result<(), Error> {
-        if self.client.root().is_none() {
-            return Ok(());
-        }
-        let stored = match self.store().await?.exists() {
-            true => self.read(load_ended_keys).await?,
-            false => EndedKeys::default(),
+        self.exchange_loaded_ends(self.load_ends().await?).await
+    }
+
+    /// Saves the ends that this device has signed or learnt. Fails unless they [last](Self::check_removals_last).
+    pub(crate) async fn save_ends(&self) -> Result<(), Error> {
+        let saved = async {
+            self.exchange_ends().await?;
+            self.check_removals_last().await
         };
-        self.exchange_loaded_ends(stored).await
+        saved.await.map_err(|error| unsaved_removal_error(error, "repeat the change"))
     }
 
     /// Like [`exchange_ends`](Self::exchange_ends), with the ends that the caller has loaded from the key store.
@@ -86,7 +97,7 @@ impl Verifier {
         let id = KeyId::of(&devices.fingerprint);
         if self.client.end_of(id).is_some_and(|end| end.ends_access() && !end.is_permanent()) {
             // The user may have been reinstated a moment ago.
-            Box::pin(self.client.fetch_key_ends()).await?;
+            Box::pin(self.client.fetch_key_ends(self.client.root().await?)).await?;
         }
         let Some(end) = self.client.end_of(id).filter(|end| end.ends_access()) else { return Ok(true) };
         let user = &devices.user;

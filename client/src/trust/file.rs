@@ -1,14 +1,14 @@
-//! Trust files. A program without a disk sees every room and every user for the first time, and would believe whatever
-//! the nodes show it. A trust file gives it the pins of another device. The nodes cannot store such pins, because they
-//! could deny having them.
+//! Trust files. A new device sees every room and every user for the first time, so a node could hide earlier changes from
+//! it. A trust file gives it the pins of another device. The credential bundles of earlier releases have such pins too.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::{Subject, SubjectFilter};
-use unibus_proto::v1::RoomPolicy;
+use unibus_proto::v1::{DeviceKind, RoomPolicy};
 use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{Acquaintance, Lineage, Roster, VerifiedDevices};
 
@@ -16,8 +16,7 @@ use crate::{Error, ErrorCode, Reason, RoomCreation};
 
 const FORMAT: &str = "unibus.trust.v1";
 
-/// The advice in the error message for a room that breaks a rule of the trust file. It does not suggest exporting the
-/// file again, because the new file would have the same rule.
+/// The advice in the error message for a room that breaks a rule of the trust file.
 const RULE_REMEDY: &str = "Nothing was sent. Ask an admin of the cluster whether the room is genuine. If it is, have it \
     created again as the rule demands, or change the rule under \"encrypted\" in the trust file";
 
@@ -30,6 +29,8 @@ pub struct Trust {
     subjects: BTreeMap<String, RoomId>,
     users: BTreeMap<String, PinnedUser>,
     rules: Vec<(SubjectFilter, Vec<HexHash>)>,
+    /// True if no room's creator needs a certificate. A file cannot say so.
+    accepts_any_creator: bool,
 }
 
 /// A SHA-256 hash, in hexadecimal digits.
@@ -141,9 +142,8 @@ fn pins_remedy() -> String {
     format!(
         "Nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or the trust file is out of date, for \
          example after a restore from a backup. Ask an admin of the cluster. Only if they confirm the change, and \
-         have removed again any members and devices that it brought back, make a new trust file as this user: \
-         unibusctl trust export --forget-pins --out FILE. If the pins are part of a credentials bundle, have the admin \
-         run instead: unibusctl service refresh --forget-pins FILE"
+         have removed again any members and devices that it brought back, drop the pins: have the admin run \
+         `unibusctl service refresh FILE` on a credential bundle, or delete \"rooms\" and \"users\" in a trust file"
     )
 }
 
@@ -235,17 +235,53 @@ impl Trust {
         self.subjects.keys().filter_map(|subject| subject.parse().ok()).collect()
     }
 
-    /// Returns whether a rule of this file requires encryption for `subject`, but the file lists no trusted room for
-    /// that subject.
+    /// Returns whether this file pins exactly the room of `creation`.
     #[doc(hidden)]
-    pub fn lacks_pin(&self, subject: &Subject) -> bool {
-        self.requires_encryption(subject) && self.room(subject).is_none()
+    pub fn pins_creation(&self, creation: &RoomCreation) -> bool {
+        self.room(&creation.subject).is_some_and(|pinned| pinned.creation.0 == creation.hash)
     }
 
-    /// A trust file with the rules of this one, which pins no cluster, room or user.
+    /// Returns whether this file pins the room of `creation`, or an earlier one whose admin has created it.
     #[doc(hidden)]
-    pub fn without_pins(&self) -> Self {
-        Self { rules: self.rules.clone(), ..Self::default() }
+    pub fn has_pin_for(&self, creation: &RoomCreation) -> bool {
+        let is_by_admin = |pinned: &PinnedRoom| pinned.admins.contains(&HexHash(creation.fingerprint));
+        self.pins_creation(creation) || self.room(&creation.subject).is_some_and(is_by_admin)
+    }
+
+    /// Returns whether the rules of this file allow the creator of a room that is not pinned.
+    #[doc(hidden)]
+    pub fn allows_creator(&self, creation: &RoomCreation) -> bool {
+        let mut rules = self.rules.iter().filter(|(filter, _)| filter.matches(&creation.subject));
+        rules.all(|(_, creators)| creators.is_empty() || creators.contains(&HexHash(creation.fingerprint)))
+    }
+
+    /// Returns whether the device `identity` accepts a room's creator under the rules of this file, without any pin.
+    #[doc(hidden)]
+    pub fn accepts_without_pin(&self, creation: &RoomCreation, identity: &Identity) -> bool {
+        let is_person = identity.kind == DeviceKind::Person;
+        self.allows_creator(creation)
+            && creation.standing.is_accepted(is_person, self.chooses_creator(creation, identity))
+    }
+
+    /// Adds the room that `other` pins under `subject`, but accepts any state of its roster after the creation.
+    #[doc(hidden)]
+    pub fn keep_room_of(&mut self, other: &Self, subject: &Subject) {
+        if let Some(pinned) = other.room(subject) {
+            self.insert(PinnedRoom { anchor: pinned.creation, ..pinned.clone() });
+        }
+    }
+
+    /// Waives the certificates of rooms' creators. Use it only for work that sends no message and gives no other user a
+    /// key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn accepting_any_creator(self) -> Self {
+        Self { accepts_any_creator: true, ..self }
+    }
+
+    /// Returns whether the creator of the room under `subject` needs no certificate.
+    pub(crate) fn waives_creator_check(&self, subject: &Subject) -> bool {
+        self.accepts_any_creator || self.room(subject).is_some()
     }
 
     /// Keeps the pin of a user's key, but accepts any version of that user's device list.
@@ -258,8 +294,10 @@ impl Trust {
     }
 
     /// Returns a trust file for `cluster` that has the rules of this one, but no pins of rooms or users.
-    pub(crate) fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
-        Self { cluster: Some(cluster), ..self.without_pins() }
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_rules_only_for(&self, cluster: ClusterId) -> Self {
+        Self { cluster: Some(cluster), rules: self.rules.clone(), ..Self::default() }
     }
 
     /// Adds a room to this trust file, with the hashes that identify its membership history (`roster`).
@@ -321,10 +359,10 @@ impl Trust {
         self.rules.iter().any(|(filter, _)| filter.matches(subject))
     }
 
-    /// Returns whether a rule of this file allows the user key with the fingerprint `creator` to create a room for
-    /// `subject`.
-    pub(crate) fn names_creator(&self, subject: &Subject, creator: [u8; 32]) -> bool {
-        self.rules.iter().any(|(filter, creators)| filter.matches(subject) && creators.contains(&HexHash(creator)))
+    /// Returns whether a room is the own one of `identity`, or a rule of this file names its creator's key for its subject.
+    pub(crate) fn chooses_creator(&self, creation: &RoomCreation, identity: &Identity) -> bool {
+        let mut rules = self.rules.iter().filter(|(filter, _)| filter.matches(&creation.subject));
+        creation.is_own(identity) || rules.any(|(_, creators)| creators.contains(&HexHash(creation.fingerprint)))
     }
 
     /// Fails if a room breaks a rule of this file about encryption or creators. `roster` is `None` if the nodes report

@@ -48,7 +48,7 @@ pub struct Joined {
     pub rooms: Vec<(String, Result<RoomRole, Error>)>,
     /// A trust file for the new user, which pins the rooms as the inviting admin knew them.
     pub trust: Trust,
-    /// The inviting admin's root of trust. Save it with the new identity.
+    /// The inviting admin's root of trust, or the cluster's if the invitation names none. Save it with the new identity.
     pub root: Option<Root>,
 }
 
@@ -80,7 +80,7 @@ impl Verifier {
             expires_ms: self.invitation_expiry_ms(&token.user, terms.lifetime)?,
             actor_user: identity.handle.to_string(),
             rooms: Vec::new(),
-            root: root_bytes(self.client.root()),
+            root: root_bytes(Some(self.client.root().await?)),
         };
         for (subject, role) in &terms.rooms {
             let room = RoomInvitation {
@@ -150,11 +150,8 @@ impl Verifier {
         })
     }
 
-    /// Returns the key of a user's unused invitation, if this client has a root under which to end it.
+    /// Returns the key of a user's unused invitation, if there is one.
     async fn fetch_open_invitation_key(&self, user: &Handle) -> Result<Option<Bytes>, Error> {
-        if self.client.root().is_none() {
-            return Ok(None);
-        }
         let stored = match self.client.fetch_invitation(user).await {
             Err(error) if error.code == ErrorCode::UserNotFound => return Ok(None),
             answer => answer?.invitation.unwrap_or_default(),
@@ -183,37 +180,26 @@ impl Verifier {
             .await?;
         }
         withdrawn?;
-        self.end_invitation(user, key).await
+        self.end_invitation(user, key).await?;
+        self.save_ends().await
     }
 
-    /// Returns the fingerprint of the key under which `user` is added to a room: the key that this device
-    /// [knows](Self::known), or else the key that has accepted this device's invitation. Returns `None` if the device
-    /// knows neither.
-    ///
-    /// If the client has a root, a key that was merely trusted on first use does not count. The key must be verified on
-    /// this device, certified, or invited by this device, or else the error is `FORBIDDEN`.
-    pub(crate) async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
-        if self.client.root().is_none() {
-            return match self.known(user).await? {
-                Some(known) => {
-                    self.check_key_is_proven(user, known.fingerprint).await.map(|()| Some(known.fingerprint))
-                }
-                None => self.fetch_invitee_fingerprint(user).await,
-            };
-        }
+    /// Returns the fingerprint of the key under which `user` is added to a room. The key must be verified on this
+    /// device, certified, or invited by this device, or else the error is `FORBIDDEN`. A key that the device has merely met
+    /// in a room does not count.
+    pub(crate) async fn fingerprint_of(&self, user: &Handle) -> Result<[u8; 32], Error> {
+        self.client.root().await?;
         if *user == self.client.identity().handle {
-            return Ok(Some(sha256(self.client.identity().user_key.as_bytes())));
+            return Ok(sha256(self.client.identity().user_key.as_bytes()));
         }
         self.exchange_ends().await?;
         let is_unended = |key: &[u8; 32]| !self.client.end_of(KeyId::of(key)).is_some_and(End::is_permanent);
         if let Some(compared) = self.compared_key(user).await?.filter(is_unended) {
-            return Ok(Some(compared));
+            return Ok(compared);
         }
         match Box::pin(self.fetch_certified_fingerprint(user)).await {
-            Err(error) if error.has(Reason::NotCertified) => {
-                self.fetch_invitee_fingerprint(user).await?.map(Some).ok_or(error)
-            }
-            certified => certified.map(Some),
+            Err(error) if error.has(Reason::NotCertified) => self.fetch_invitee_fingerprint(user).await?.ok_or(error),
+            certified => certified,
         }
     }
 

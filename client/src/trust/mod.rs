@@ -15,6 +15,7 @@ pub(crate) mod readers;
 pub(crate) mod recipients;
 pub(crate) mod replacement;
 pub(crate) mod rooms;
+mod root;
 pub(crate) mod rosters;
 pub(crate) mod signed;
 pub(crate) mod verifier;

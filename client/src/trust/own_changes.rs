@@ -48,7 +48,9 @@ impl Pins for VerifierPins {
     ) -> BoxFuture<'a, Result<Option<PinRecorder<'a>>, Error>> {
         let op = event.op();
         let encrypts = event.policy.unwrap_or(chain.policy).encrypt;
-        Box::pin(async move {
+        // A member who is about to return with another key keeps access.
+        let is_removal = op == RosterOp::Remove && event.returning_key.is_empty();
+        let approved = async move {
             let nothing = || box_pin_recorder(|_| ready(Ok(())));
             let mut rooms = VerifiedRooms::default();
             let refusal = match self.verify_room_of_chain(&mut rooms, chain).await {
@@ -71,8 +73,6 @@ impl Pins for VerifierPins {
             match op {
                 // A user must be able to get rid of a room that the device distrusts.
                 RosterOp::Close | RosterOp::Leave if is_unusable || is_distrusted => Ok(Some(nothing())),
-                // Plaintext rooms work without a key store.
-                _ if is_unusable && !encrypts && !chain.policy.sign => Ok(Some(nothing())),
                 // A member whom a restore has brought back is removed before the restore is accepted.
                 RosterOp::Remove if is_contradicted => {
                     let roster = self.fetch_outdated_roster(chain).await?.ok_or(refusal)?;
@@ -81,24 +81,41 @@ impl Pins for VerifierPins {
                 }
                 _ => Err(refusal),
             }
+        };
+        if !(is_removal && (chain.policy.encrypt || chain.policy.sign)) {
+            return Box::pin(approved);
+        }
+        Box::pin(async move {
+            let approved: Option<PinRecorder<'a>> = approved.await?;
+            Ok(approved.map(|record| self.requiring_lasting_store(chain, record)))
         })
     }
 
-    fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<Option<[u8; 32]>, Error>> {
+    fn key_of<'a>(&'a self, user: &'a Handle) -> BoxFuture<'a, Result<[u8; 32], Error>> {
         Box::pin(self.verifier.fingerprint_of(user))
+    }
+
+    fn doubts_key<'a>(&'a self, user: &'a Handle, key: [u8; 32]) -> BoxFuture<'a, Result<bool, Error>> {
+        Box::pin(self.verifier.doubts_key(user, key))
     }
 
     fn latest_creation_ms<'a>(&'a self, subject: &'a Subject) -> BoxFuture<'a, Result<Option<u64>, Error>> {
         Box::pin(self.verifier.latest_creation_ms(subject))
     }
 
-    fn record_creation(&self, room: RoomId, creation: RosterEntry, history: u64) -> BoxFuture<'_, Result<(), Error>> {
+    fn record_creation(
+        &self,
+        room: RoomId,
+        entries: Vec<RosterEntry>,
+        history: u64,
+    ) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             let mut roster = Roster::new(room, self.verifier.client.cluster_id());
-            roster.apply_page(ReadRosterResponse { entries: vec![creation], history, ..Default::default() })?;
+            roster.apply_page(ReadRosterResponse { entries, history, ..Default::default() })?;
             let now_ms = self.verifier.client.core.platform.wall_ms();
 
-            // A new encrypted room has no other reader, so it may take the place of any earlier room of its subject.
+            // A new encrypted room has only the readers that this device has chosen, so it may take the place of any
+            // earlier room of its subject.
             let pinned = self.verifier.change(|records| {
                 rosters::pin_created_roster(records, room, &mut roster, now_ms)?;
                 let place = if roster.policy().encrypt { room_pin_record_name } else { signed_pin_record_name };
@@ -115,15 +132,33 @@ impl Pins for VerifierPins {
         let user = &client.identity().handle;
         let fingerprint = sha256(client.identity().user_key.as_bytes());
         let now_ms = client.core.platform.wall_ms();
-        Box::pin(self.verifier.change(move |records| {
-            let before = load_acquaintance(records, user)?;
-            save_acquaintance(records, user, &Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms));
-            Ok(())
-        }))
+        let saved = async move {
+            let changed = self.verifier.change(move |records| {
+                let before = load_acquaintance(records, user)?;
+                let after = Acquaintance::update_for_own_ending(before, fingerprint, device, now_ms);
+                save_acquaintance(records, user, &after);
+                Ok(())
+            });
+            changed.await?;
+            self.verifier.check_removals_last().await
+        };
+        Box::pin(async move { saved.await.map_err(|error| unsaved_removal_error(error, "repeat the change")) })
     }
 }
 
 impl VerifierPins {
+    /// Makes the recorder of a member's removal fail if the key store has kept the removal only in memory.
+    fn requiring_lasting_store<'a>(&'a self, chain: &'a RosterChain, record: PinRecorder<'a>) -> PinRecorder<'a> {
+        Box::new(move |entry| {
+            async move {
+                record(entry).await?;
+                let next = format!("run `unibusctl room member list {}`", chain.subject);
+                self.verifier.check_removals_last().await.map_err(|error| unsaved_removal_error(error, &next))
+            }
+            .boxed()
+        })
+    }
+
     /// Verifies the room whose membership is about to be changed (`chain`), with the same checks as for reading. If the
     /// room is encrypted or signed, `rooms` then holds its verified roster.
     async fn verify_room_of_chain(&self, rooms: &mut VerifiedRooms, chain: &RosterChain) -> Result<(), Error> {
@@ -195,5 +230,16 @@ where
 
 fn change_not_recorded_error(error: Error) -> Error {
     let message = format!("the nodes have stored the change, but this device could not pin it: {}", error.message);
+    Error { message, ..error }.after_partial_effect()
+}
+
+/// Returns the error for a loss of access that the nodes enforce, but that the key store lacks. `next` is the step that
+/// saves it.
+pub(super) fn unsaved_removal_error(error: Error, next: &str) -> Error {
+    let message = format!(
+        "the nodes have stored the change, but this device could not save it, and would give keys to that reader again \
+         after a restore. Repair the key store, and then {next}: {}",
+        error.message
+    );
     Error { message, ..error }.after_partial_effect()
 }

@@ -37,12 +37,6 @@ fn compared_key_record_name(user: &Handle) -> String {
     format!("compared/{user}")
 }
 
-/// Returns the name of the key store's record for a key that has replaced a known one on a device without a root. Any key
-/// can sign such a change, so the new key is not signed into other rooms before a person has compared it.
-fn unproven_key_record_name(user: &Handle) -> String {
-    format!("unproven/{user}")
-}
-
 /// Loads the record of a user's key that a person has verified on this device. If there is none, loads the record of a
 /// key that a person has supplied, such as from a public card.
 fn load_verified_or_supplied_pin(records: &Records<'_>, user: &Handle) -> Result<Option<Acquaintance>, Error> {
@@ -81,17 +75,14 @@ impl Verifier {
             .map(|compared| compared.fingerprint))
     }
 
-    /// Fails if `key` has replaced the key that this device knew for a user, and no person has compared it.
-    pub(crate) async fn check_key_is_proven(&self, user: &Handle, key: [u8; 32]) -> Result<(), Error> {
-        let unproven = self.read(|records| records.get::<[u8; 32]>(&unproven_key_record_name(user))).await?;
-        if unproven != Some(key) || self.compared_key(user).await? == Some(key) {
-            return Ok(());
+    /// Returns whether this device knows another key of a user, or an earlier release has marked `key` as an unproven
+    /// replacement that no person has compared since.
+    pub(crate) async fn doubts_key(&self, user: &Handle, key: [u8; 32]) -> Result<bool, Error> {
+        if self.known(user).await?.is_some_and(|known| known.fingerprint != key) {
+            return Ok(true);
         }
-        let message = format!(
-            "{user} has a new key, and without a root this device cannot tell whether an admin has made that change; \
-             nothing was signed. Ask {user} for their device id, and run: unibusctl device verify ID {user}"
-        );
-        Err(Error::new(ErrorCode::Forbidden, message))
+        let unproven = self.read(|records| records.get::<[u8; 32]>(&format!("unproven/{user}"))).await?;
+        Ok(unproven == Some(key) && self.compared_key(user).await? != Some(key))
     }
 
     /// Returns the fingerprint of a user's certified key. A node can hide the end of a replaced key, so a key that
@@ -112,12 +103,11 @@ impl Verifier {
         }
     }
 
-    /// Returns whether the replacement of a user's key was signed by a certified cluster admin. Without a root of
-    /// trust, any signer counts.
+    /// Returns whether the replacement of a user's key was signed by a certified cluster admin.
     async fn is_signed_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
         let Ok(admin) = change.by.parse() else { return Ok(false) };
         let certified = self.client.certified(&admin, change.by_fingerprint).await?;
-        Ok(self.client.root().is_none() || certified.is_some_and(|certified| certified.is_admin))
+        Ok(certified.is_some_and(|certified| certified.is_admin))
     }
 
     /// Fails if `change` would replace a user key that this device knows, unless a certified admin has signed the
@@ -225,9 +215,6 @@ impl Verifier {
                     records.put(&compared_key_record_name(user), &earlier);
                     uncompared.push(user.clone());
                 }
-                if is_new_key && known.contains_key(user) && self.client.root().is_none() {
-                    records.put(&unproven_key_record_name(user), &person.fingerprint);
-                }
                 // A record that another program has changed meanwhile may be newer, so it is not overwritten.
                 if load_acquaintance(records, user)?.as_ref() == known.get(user) {
                     save_acquaintance(records, user, &person);
@@ -270,8 +257,7 @@ impl Verifier {
     }
 
     /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has
-    /// [verified](Self::verify) yet. If the client has a root, a user is listed only if the replaced key had been
-    /// verified or pinned here.
+    /// [verified](Self::verify) yet. A user is listed only if the replaced key had been verified or pinned here.
     pub(crate) async fn replaced_keys(&self) -> Result<Vec<(Handle, ReplacedKey)>, Error> {
         if !self.store().await?.exists() {
             return Ok(Vec::new());
@@ -283,7 +269,7 @@ impl Verifier {
                 let Some(key) = records.get::<ReplacedKey>(&place)? else { continue };
                 let replaces_compared =
                     load_verified_or_supplied_pin(records, &user)?.is_some_and(|it| it.fingerprint != key.fingerprint);
-                if self.client.root().is_some() && !replaces_compared {
+                if !replaces_compared {
                     continue;
                 }
                 let known = load_acquaintance(records, &user)?.filter(|known| known.fingerprint == key.fingerprint);
@@ -296,8 +282,7 @@ impl Verifier {
         .await
     }
 
-    /// Fetches the last change of a user's key, if an admin has signed one. If the client has a root, that admin must
-    /// be certified.
+    /// Fetches the last change of a user's key, if a certified admin has signed one.
     pub(crate) async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         let Some(change) = self.fetch_signed_key_replacement(user).await? else { return Ok(None) };
         Ok(Box::pin(self.is_signed_by_admin(&change)).await?.then_some(change))

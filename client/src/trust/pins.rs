@@ -93,6 +93,8 @@ impl Verifier {
             return Err(Error::new(ErrorCode::Corrupt, message));
         }
         if known.is_none() {
+            let creation = rooms.roster(id).and_then(Roster::creation);
+            Box::pin(self.check_encrypted_successor(subject, id, creation)).await?;
             self.put(&place, &id.to_string()).await?;
         }
         rooms.insert_encrypted(subject.as_str(), id);
@@ -129,13 +131,8 @@ impl Verifier {
     /// come from its verified roster, which is pinned. Nodes are trusted for other rooms.
     pub(crate) async fn room_with_members(&self, subject: &Subject) -> Result<(Room, Vec<RoomMember>), Error> {
         let room = self.client.room(subject).await?;
-        let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
         let mut rooms = VerifiedRooms::default();
-        let encrypted = match Box::pin(self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read)).await {
-            // Plaintext rooms work without a key store.
-            Err(error) if error.situation == Situation::KeyStore && !is_protected => None,
-            verified => verified?,
-        };
+        let encrypted = Box::pin(self.verify_room(&mut rooms, subject, &room, LookupPurpose::Read)).await?;
 
         let Some(id) = encrypted.or(rooms.signed_room(subject.as_str())) else {
             return Ok((room, self.client.members(subject).await?));
@@ -275,8 +272,9 @@ impl Verifier {
         // Pins know only the admins of their day, and a program cannot ask a person about a later one. The root is of the
         // kind "person", but runs from a bundle as a program does.
         let is_later = roster.lineage().created_ms > of.created_ms;
-        let trusts_certificates = |root| !self.is_person() || root == Root::of(self.client.identity());
-        let subject = subject.parse().ok().filter(|_| is_later && self.client.root().is_some_and(trusts_certificates));
+        let trusts_certificates =
+            !self.is_person() || self.client.known_root() == Some(Root::of(self.client.identity()));
+        let subject = subject.parse().ok().filter(|_| is_later && trusts_certificates);
         let Some(subject) = subject else { return Ok(false) };
         self.exchange_ends().await?;
         let creation = Box::pin(self.client.room_creation(&subject, room)).await?;
@@ -322,6 +320,7 @@ impl Verifier {
         let mut trust = self.shared.trust.with_rules_only_for(self.client.cluster_id());
         let mut pinned_keys = BTreeMap::<Handle, Vec<[u8; 32]>>::new();
         for room in listed {
+            self.check_root_for_listed(room).await?;
             let pinned = match self.verify_listed_protected(room).await {
                 // The new file refuses such a room by the same rule, and the other rooms can still be pinned.
                 Err(error) if error.code == ErrorCode::Corrupt && self.breaks_trust_file_rule(room).await? => None,
@@ -383,10 +382,21 @@ impl Verifier {
     /// Returns `None` if the room is not encrypted, its creator has no certified right to create it, or this user has
     /// lost access since the listing.
     pub(crate) async fn verify_listed_encrypted(&self, room: &Room) -> Result<Option<(RoomId, VerifiedRooms)>, Error> {
+        self.check_root_for_listed(room).await?;
         match self.verify_listed_protected(room).await {
             Err(error) if error.has(Reason::NotCertified) => Ok(None),
             pinned => Ok(pinned?.filter(|(_, rooms)| rooms.signed_room(&room.subject).is_none())),
         }
+    }
+
+    /// Fails if a listed room needs a root, and the cluster has none. A caller that skips uncertified rooms would otherwise
+    /// skip them all, and report a success.
+    async fn check_root_for_listed(&self, room: &Room) -> Result<(), Error> {
+        let is_protected = room.policy.is_some_and(|policy| policy.encrypt || policy.sign);
+        if is_protected && !self.client.reads_backup_without_root().await? {
+            self.client.root().await?;
+        }
+        Ok(())
     }
 
     /// Verifies an encrypted or signed room from a listing, and returns its id with the `VerifiedRooms` that hold its roster.

@@ -32,10 +32,8 @@ impl Verifier {
     }
 
     /// Fails if `subject` last belonged to an encrypted room, and neither an admin of that room nor this user has
-    /// created the plaintext room `id` in its place. It also fails if the key store cannot be read, because only the store
-    /// knows what the subject was.
+    /// created the plaintext room `id` in its place.
     pub(crate) async fn check_plaintext_successor(&self, subject: &Subject, id: RoomId) -> Result<(), Error> {
-        self.store().await?.check_visible()?;
         let Some(mut former) = self.former_lineage(subject).await? else { return Ok(()) };
         former.admins.push(sha256(self.client.identity().user_key.as_bytes()));
 

@@ -157,7 +157,7 @@ impl Verifier {
                 devices.push(bundle.unwrap_or_else(|| DeviceBundle { device_id: id.to_bytes(), ..Default::default() }));
             }
             devices.sort_by_key(|device| device.created_ms);
-            if self.client.root().is_some_and(|root| root.0 == key) { Opening::Root } else { Opening::Member }
+            if self.client.root().await?.0 == key { Opening::Root } else { Opening::Member }
         };
 
         let is_certified = self.client.certified(&user, key).await?.is_some();

@@ -58,6 +58,11 @@ impl Verifier {
     ) -> Result<Vec<VerifiedDevices>, Error> {
         let mut unended = Vec::new();
         for mut member in members {
+            // A device with a signed end is dropped in silence below, so a lost revocation must be reported first.
+            if let Some(pin) = known.get(&member.devices.user) {
+                let revived = pin.exclude_ended(&mut member.devices);
+                self.report_lost_device_ends(&member.devices.user, revived);
+            }
             if self.drop_ended_devices(roster, &mut member.devices).await? {
                 unended.push(member);
             }

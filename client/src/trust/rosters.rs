@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::ReadRosterResponse;
+use unibus_proto::v1::{ReadRosterResponse, RosterEntry};
 use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{Lineage, Roster};
 
@@ -62,6 +62,17 @@ impl Verifier {
             Ok(())
         })
         .await
+    }
+
+    /// Returns the members after the roster events `entries` whose removal this device has seen, even if the room was
+    /// removed since. Events count only up to the first invalid one.
+    pub(crate) async fn removed_members(&self, room: RoomId, entries: Vec<RosterEntry>) -> Result<Vec<Handle>, Error> {
+        let pins = self.read(|records| load_pins(records, room)).await?;
+        let mut roster = Roster::new(room, self.client.cluster_id());
+        // After a restore, the nodes' later events may belong to another history.
+        roster.extend(entries).ok();
+        roster.merge_ended_memberships(&pins.ended);
+        Ok(roster.excluded())
     }
 
     /// Reads a room's roster, unless `rooms` has it already.

@@ -60,6 +60,7 @@ pub(super) struct SharedByClones {
 impl Verifier {
     /// Creates a verifier. Nothing is sent or written yet.
     pub(crate) fn new(client: Client, keys: KeyStore, trust: Trust, observer: Arc<dyn RosterObserver>) -> Self {
+        let client = client.keeping_root_in(keys.clone());
         let shared = SharedByClones {
             keys,
             store: OnceLock::new(),
@@ -110,6 +111,15 @@ impl Verifier {
         Ok(self.store().await?.unwritable()?.is_none())
     }
 
+    /// Fails if a person's key store has fallen back to memory. The device would forget a removal that it has just signed,
+    /// and encrypt for that reader again after a restore. A store that was put in memory on purpose promises nothing.
+    pub(crate) async fn check_removals_last(&self) -> Result<(), Error> {
+        if !(self.is_person() && self.shared.keys.has_directory()) {
+            return Ok(());
+        }
+        self.store().await?.check_lasting()
+    }
+
     /// Reads records of the key store in one transaction. See [`Store::read`].
     pub(crate) async fn read<T>(&self, read: impl FnOnce(&Records<'_>) -> Result<T, Error>) -> Result<T, Error> {
         self.store().await?.read(&self.client.core.platform, read).await
@@ -143,6 +153,8 @@ impl Verifier {
     ) -> Result<Option<RoomId>, Error> {
         let id =
             RoomId::from_bytes(&room.room_id).map_err(|error| Error::new(ErrorCode::VersionSkew, error.to_string()))?;
+        // A store that cannot be looked into must not pass for one without pins.
+        self.store().await?.check_visible()?;
         self.check_creator(subject, id, room.policy.unwrap_or_default()).await?;
         if let Some(Err(error)) = rooms.roster(id).map(|roster| self.check_accepted_creation(id, roster)) {
             rooms.drop_roster(id);

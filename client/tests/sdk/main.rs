@@ -8,4 +8,5 @@ mod layers;
 mod outbox;
 mod publish;
 mod request;
+mod root;
 mod subscribe;

@@ -21,8 +21,8 @@ check("room only finds, and ensureRoom refuses another policy", async () => {
   assert.deepEqual(await bus.rooms("policy.>"), []);
 
   await bus.ensureRoom("policy.one");
-  await bus.ensureRoom("policy.one", { private: true });
   await bus.ensureRoom("policy.one");
+  assert.equal((await failure(bus.ensureRoom("policy.one", { private: true }))).code, "ALREADY_EXISTS");
   assert.equal((await failure(bus.ensureRoom("policy.one", { encrypted: false }))).code, "ALREADY_EXISTS");
 
   const rooms = await bus.rooms("policy.>");
@@ -154,7 +154,11 @@ check("members are listed, and a removed one loses the room", async () => {
   await using guest = await newService("visitor");
 
   await room.addMember("visitor");
-  assert.deepEqual(await room.members(), [{ user: "admin", role: "admin" }, { user: "visitor", role: "member" }]);
+  assert.deepEqual(await room.members(), [
+    { user: "admin", role: "admin" },
+    { user: "recovery", role: "admin" },
+    { user: "visitor", role: "member" },
+  ]);
   await room.removeMember("visitor");
 
   assert.equal((await failure(guest.room(room.subject))).code, "ROOM_NOT_FOUND");

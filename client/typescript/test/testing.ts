@@ -73,6 +73,20 @@ check("a lazy worker starts during an outage, which is reported with its end", a
   assert.equal((await bus.stats()).jobsDone, 1);
 });
 
+check("the users of a sandbox share only the rooms under its prefix", async () => {
+  await using cluster = await TestCluster.start();
+  await using box = cluster.sandbox();
+  const api = await box.connect("api");
+  const worker = await box.connect("worker");
+  const share = async (subject: string): Promise<unknown> => {
+    await (await api.ensureRoom(subject)).addMember(await box.user("worker"));
+    return (await worker.room(subject)).publish("order");
+  };
+
+  await share(box.subject("orders"));
+  assert.equal((await failure(share("outside"))).code, "FORBIDDEN");
+});
+
 check("wrong options of connect are refused without quoting the credentials", async () => {
   const calls = [
     connect({ credentials: "door code" }),

@@ -434,6 +434,9 @@ pub struct RoomReserve {
     /// The shard that will order the room, chosen by the proposing node (rendezvous hashing).
     #[prost(uint32, tag = "3")]
     pub shard: u32,
+    /// Signed roster event of height 1 that adds the spare admin, if the room gets one. Known from level 15 on.
+    #[prost(message, optional, tag = "4")]
+    pub spare_admin: ::core::option::Option<super::super::v1::Signed>,
 }
 /// Marks a room as created by its shard.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -454,6 +457,9 @@ pub struct RoomCreate {
     /// The event's `until_acked` holds. Entries of nodes that do not know it lack this field. Known from level 6 on.
     #[prost(bool, tag = "3")]
     pub until_acked: bool,
+    /// Signed roster event of height 1 that adds the spare admin, if the room gets one. Proposed once meta has level 15.
+    #[prost(message, optional, tag = "4")]
+    pub spare_admin: ::core::option::Option<super::super::v1::Signed>,
 }
 /// Appends a roster event.
 #[derive(Clone, PartialEq, ::prost::Message)]

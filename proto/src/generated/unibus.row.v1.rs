@@ -65,6 +65,9 @@ pub struct GroupRow {
     /// shard: log time at which the last such time ended.
     #[prost(uint64, tag = "23")]
     pub outage_ended_ms: u64,
+    /// meta: number of the stored entries of the audit log that have `is_of_member`.
+    #[prost(uint64, tag = "24")]
+    pub audit_member_entries: u64,
 }
 /// The wipes of a shard. A wipe removes the bytes of everything that was deleted before it from the nodes' files.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -221,6 +224,9 @@ pub struct DirectoryRow {
     /// The user whose quota of rooms it counts against; empty below feature level 13.
     #[prost(string, tag = "7")]
     pub creator: ::prost::alloc::string::String,
+    /// The signed event of height 1 that adds the spare admin, until the room is active.
+    #[prost(message, optional, tag = "8")]
+    pub spare_admin: ::core::option::Option<super::super::v1::Signed>,
 }
 /// The rooms of the directory that one user has created.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -259,6 +265,9 @@ pub struct AuditRow {
     /// The entry.
     #[prost(message, optional, tag = "1")]
     pub entry: ::core::option::Option<super::super::v1::AuditEntry>,
+    /// An ordinary user has caused the entry, which counts towards a limit of its own. False below level 15.
+    #[prost(bool, tag = "2")]
+    pub is_of_member: bool,
 }
 /// A remembered answer to a mutation, by request id.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -389,6 +398,12 @@ pub struct RoomRow {
     /// Time for which a message id is remembered, in milliseconds; 0 = a day.
     #[prost(uint64, tag = "46")]
     pub id_window_ms: u64,
+    /// Message ids from before this log time may be missing, because the id window was shorter or the room is a copy.
+    #[prost(uint64, tag = "47")]
+    pub ids_since_ms: u64,
+    /// The roster event of height 1 has sequence 0, like the creation, and is no entry of the timeline.
+    #[prost(bool, tag = "48")]
+    pub spare_admin_at_creation: bool,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -614,7 +629,7 @@ pub struct AnswerRun {
     /// Sequence of the first; the others follow. Unused if they were rejected.
     #[prost(uint64, tag = "3")]
     pub first_sequence: u64,
-    /// Name of the ErrorCode if they were rejected; else empty.
+    /// Name of the ErrorCode, or of the cause TOO_MANY_IDS, if they were rejected; else empty.
     #[prost(string, tag = "4")]
     pub reject: ::prost::alloc::string::String,
 }

@@ -571,7 +571,8 @@ pub struct TokenClaims {
     /// The node that issued the nonce.
     #[prost(uint64, tag = "6")]
     pub node_id: u64,
-    /// The newest feature level whose encrypted messages the client can read: 14 if it opens runs, and otherwise 0.
+    /// The newest feature level whose encrypted and signed rooms the client can read: 14 if it opens runs, 15 if it also
+    /// accepts a spare admin at sequence 0, and otherwise 0.
     #[prost(uint32, tag = "7")]
     pub client_level: u32,
 }
@@ -1161,6 +1162,10 @@ pub struct Room {
     /// The room uses keyrings, and users with a publish grant may write to it as guests. They read only their own messages.
     #[prost(bool, tag = "20")]
     pub guests: bool,
+    /// The room may lack message ids from before this log time, even within its id window, as after the window was
+    /// lengthened. In milliseconds since the Unix epoch; 0 if it lacks none.
+    #[prost(uint64, tag = "21")]
+    pub ids_since_ms: u64,
 }
 /// The proof that the actor's device belongs to the actor, checked by nodes and by every reader.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1181,6 +1186,10 @@ pub struct CreateRoomRequest {
     /// Proof that the signing device belongs to its user.
     #[prost(message, optional, tag = "2")]
     pub actor: ::core::option::Option<ActorProof>,
+    /// Optional. Signed of type "roster-event" by the same device: op ADD, role ADMIN, height 1. The room never exists
+    /// without this second admin. The event has sequence 0 and is not delivered. Needs feature level 15.
+    #[prost(message, optional, tag = "3")]
+    pub spare_admin: ::core::option::Option<Signed>,
 }
 /// The room after the request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1297,7 +1306,8 @@ pub struct RosterEntry {
     /// Proof that the signing device belongs to its user.
     #[prost(message, optional, tag = "2")]
     pub actor: ::core::option::Option<ActorProof>,
-    /// Its sequence on the room's timeline.
+    /// Its sequence on the room's timeline. Sequences ascend strictly, except that an ADD of height 1 may have sequence 0;
+    /// see CreateRoomRequest.spare_admin.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
 }

@@ -189,9 +189,19 @@ pub fn commands() -> Vec<Command> {
             actor: "alice".into(),
             origin: "node 1".into(),
         }),
-        Command::RoomReserve(log::RoomReserve { event: event.clone(), actor: actor.clone(), shard: 3 }),
+        Command::RoomReserve(log::RoomReserve {
+            event: event.clone(),
+            actor: actor.clone(),
+            shard: 3,
+            spare_admin: None,
+        }),
         Command::RoomActivate(log::RoomActivate { room_id: id(4) }),
-        Command::RoomCreate(log::RoomCreate { event: event.clone(), actor: actor.clone(), until_acked: false }),
+        Command::RoomCreate(log::RoomCreate {
+            event: event.clone(),
+            actor: actor.clone(),
+            until_acked: false,
+            ..Default::default()
+        }),
         Command::RosterAppend(log::RosterAppend { event: event.clone(), actor, until_acked: false }),
         Command::PublishBatch(log::PublishBatch { groups: vec![publish_group()] }),
         Command::UserAttach(log::UserAttach { handle: "alice".into(), user_key: hash(5) }),
@@ -522,6 +532,7 @@ pub fn directory_row() -> row::DirectoryRow {
         actor: Some(proof()),
         event_hash: hash(3),
         creator: String::new(),
+        spare_admin: None,
     }
 }
 

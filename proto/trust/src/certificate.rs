@@ -292,10 +292,12 @@ pub fn has_entitled_signer(proof: &KeyEndProof, ended: &EndedKeys) -> bool {
 ///
 /// An end counts if its signer was an admin according to `known`, even if the signer's own end is among the new ones. So
 /// an admin's ends outlast that admin, and a thief can sign none once the theft is known. The signer may also be an admin
-/// again only by one of the new ends.
+/// again only by one of the new ends. An end of the signer's own user key never counts: a later one with a smaller extent
+/// would undo that key's revocation.
 pub fn learn_key_ends(cluster: ClusterId, root: &[u8; 32], known: &EndedKeys, proofs: &[KeyEndProof]) -> EndedKeys {
     let mut pending: Vec<_> =
         proofs.iter().filter_map(|proof| Some((verify_key_end(cluster, root, proof).ok()?, proof))).collect();
+    pending.retain(|(end, proof)| proof.issuer.iter().all(|issuer| signer_ids(issuer)[0] != KeyId::of(&end.key_id)));
     let mut learnt = known.clone();
     loop {
         let count = pending.len();

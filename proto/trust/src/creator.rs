@@ -1,13 +1,13 @@
 //! Judges a room's creator against the root of trust. A service or an agent cannot ask a person, and may see every room
 //! for the first time, so it needs a creator who is entitled to the subject. A person's device needs only a certified
-//! one.
+//! one, unless it sets the room up, or the subject belonged to an encrypted room before.
 
 use unibus_proto::ended::KeyId;
 use unibus_proto::v1::{CertificatePath, RoomPolicy};
 
 use crate::certificate::{Certified, decode_certificate};
 use crate::mutants;
-use crate::roster::Creation;
+use crate::roster::{Creation, Lineage};
 
 /// A creator's right to create a room, according to certificates and ended keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,11 +56,28 @@ impl CreatorStanding {
         }
     }
 
-    /// Returns whether a device accepts the room. `is_chosen` says that the creator's key is the device's own, or that
-    /// its trust file names the key for this subject.
+    /// Returns whether the room belongs to a user who has the creator's key, or the creator's name, or both. The name is
+    /// enough only if an admin has certified the room, as happens when the key that created it is replaced.
+    pub fn is_own(self, has_creators_key: bool, has_creators_name: bool) -> bool {
+        has_creators_key || (has_creators_name && self.has_own_certificate)
+    }
+
+    /// Returns whether a device may take the room for one that it would have created, as `ensure_room` does. A service
+    /// uses no other room. `is_chosen` says that the room is the [device's own](Self::is_own), or that its trust file
+    /// names the creator's key for this subject.
+    pub fn may_adopt(self, is_chosen: bool) -> bool {
+        self.is_entitled || (is_chosen && !self.has_ended_signer)
+    }
+
+    /// Returns whether a person's device accepts an encrypted room of `creator` under the subject of the removed
+    /// encrypted room `earlier`. Anybody can take a free subject, and add the people who still send there.
+    pub fn may_succeed(self, is_chosen: bool, creator: [u8; 32], earlier: &Lineage) -> bool {
+        self.may_adopt(is_chosen || earlier.admins.contains(&creator))
+    }
+
+    /// Returns whether a device uses the room.
     pub fn is_accepted(self, is_person: bool, is_chosen: bool) -> bool {
-        let is_vouched_for = if is_person { self.is_certified } else { self.is_entitled };
-        is_vouched_for || (is_chosen && !self.has_ended_signer)
+        self.may_adopt(is_chosen) || (is_person && self.is_certified)
     }
 }
 

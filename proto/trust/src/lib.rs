@@ -40,7 +40,7 @@ pub use readers::{DevicesError, MemberKey, ReaderKey, ReportedMember, VerifiedDe
 pub use roster::{
     Creation, Lineage, PastEvent, Rights, RoomFacts, Roster, RosterChange, RosterCheck, RosterEffect, RosterError,
     devices_ended_by, has_author_lapsed, open_invitation, room_closed_error, verify_create, verify_open_invitation,
-    verify_roster_event,
+    verify_roster_event, verify_spare_admin,
 };
 pub use signatures::{parse_public_key, verify_cached};
 pub use user::{ReplacedKey, verify_invitation, verify_key_change};

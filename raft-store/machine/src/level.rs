@@ -100,3 +100,9 @@ pub const ID_WINDOW_LEVEL: u32 = 15;
 /// The feature level from which a room keeps its message ids in a packed log, forgets none early, and refuses new ones when
 /// it is full.
 pub const ID_LOG_LEVEL: u32 = 15;
+/// The feature level from which the spare admin joins a room in the step that creates it.
+pub const SPARE_ADMIN_LEVEL: u32 = 15;
+/// The feature level from which the entries that ordinary users cause in the audit log have a limit of their own.
+pub const AUDIT_MEMBERS_LEVEL: u32 = 15;
+/// The feature level from which the end of a key is refused if any user still has that key, whatever name the end states.
+pub const KEY_HOLDERS_LEVEL: u32 = 15;

@@ -1,6 +1,6 @@
 //! Internal limits that a simulation lowers, so that a short run reaches them.
 
-use unibus_proto::limits::{ROOM_IDS_MAX, WAITING_MAX};
+use unibus_proto::limits::{AUDIT_ENTRIES_MAX, ROOM_IDS_MAX, WAITING_MAX};
 
 /// Internal limits of the state machine, which simulations lower. All replicas of a cluster must use the same ones, so
 /// nodes always use the defaults.
@@ -20,10 +20,19 @@ pub struct Limits {
     pub id_chunk: usize,
     /// Maximum number of entries per page of the index of message ids. The default makes rows of at most 6 KiB.
     pub id_index_page: usize,
+    /// Maximum number of entries in the audit log, once for ordinary users and once for all others.
+    pub audit_entries: u64,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { waiting: WAITING_MAX, tick_rows: 1_000, room_ids: ROOM_IDS_MAX, id_chunk: 512, id_index_page: 1_024 }
+        Self {
+            waiting: WAITING_MAX,
+            tick_rows: 1_000,
+            room_ids: ROOM_IDS_MAX,
+            id_chunk: 512,
+            id_index_page: 1_024,
+            audit_entries: AUDIT_ENTRIES_MAX,
+        }
     }
 }

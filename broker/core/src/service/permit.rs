@@ -372,6 +372,7 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(permit.shard).ok();
         let leader = replica.and_then(|replica| replica.leader());
         let id_reach_ms = replica.as_ref().and_then(|it| it.view(|machine| machine.id_reach_ms(permit.room)));
+        let ids_since_ms = replica.as_ref().map_or(0, |it| it.view(|machine| machine.ids_since_ms(permit.room)));
         let history = replica.map(|it| it.view(|machine| machine.history())).unwrap_or_default();
         let row = permit.row.clone();
         Room {
@@ -395,6 +396,7 @@ impl<E: Env> Service<E> {
             feature_level: self.shards().served_level(),
             id_window_ms: id_window_ms(&permit.row).min(id_reach_ms.unwrap_or(u64::MAX)),
             history,
+            ids_since_ms,
         }
     }
 }

@@ -33,9 +33,10 @@ impl<E: Env> Service<E> {
         subject: &Subject,
         event: &Signed,
         actor: &ActorProof,
+        spare_admin: Option<Signed>,
     ) -> Outcome<bool> {
         let shard = self.shards().place_room(room).0;
-        let reserve = RoomReserve { event: Some(event.clone()), actor: Some(actor.clone()), shard };
+        let reserve = RoomReserve { event: Some(event.clone()), actor: Some(actor.clone()), shard, spare_admin };
         let reserved = loop {
             match self.shards().propose(GroupId::META, Command::RoomReserve(reserve.clone())).await {
                 Ok((_, Reply::Room(reply))) => break reply,
@@ -50,8 +51,7 @@ impl<E: Env> Service<E> {
             }
         };
         // The recorded shard is authoritative: the room may have been placed by other rules.
-        let created =
-            self.create_and_activate_room(room, GroupId(reserved.shard), event.clone(), actor.clone()).await?;
+        let created = self.create_and_activate_room(room, RoomReserve { shard: reserved.shard, ..reserve }).await?;
         Ok(reserved.created || created)
     }
 
@@ -66,8 +66,8 @@ impl<E: Env> Service<E> {
         });
         let Some((room, entry)) = holder else { return Ok(false) };
         let shard = GroupId(entry.shard);
-        if let DirectoryRow { active: false, event: Some(event), actor: Some(actor), .. } = entry {
-            self.create_and_activate_room(room, shard, event, actor).await?;
+        if let Some(reservation) = pending_reservation(entry) {
+            self.create_and_activate_room(room, reservation).await?;
             return Ok(false);
         }
 
@@ -80,14 +80,10 @@ impl<E: Env> Service<E> {
         Ok(is_removed)
     }
 
-    async fn create_and_activate_room(
-        &self,
-        room: RoomId,
-        shard: GroupId,
-        event: Signed,
-        actor: ActorProof,
-    ) -> Outcome<bool> {
-        let create = RoomCreate { event: Some(event), actor: Some(actor), until_acked: true };
+    async fn create_and_activate_room(&self, room: RoomId, reservation: RoomReserve) -> Outcome<bool> {
+        let RoomReserve { event, actor, shard, spare_admin } = reservation;
+        let shard = GroupId(shard);
+        let create = RoomCreate { event, actor, until_acked: true, spare_admin };
         let created = match self.shards().propose_and_see(shard, Command::RoomCreate(create)).await {
             Ok((_, Reply::Room(reply))) => reply.created,
             Ok((_, other)) => return Err(unexpected_reply("room create", &other)),
@@ -183,10 +179,16 @@ impl<E: Env> Service<E> {
     }
 
     async fn resume_room_creation(&self, room: RoomId, row: DirectoryRow) {
-        let DirectoryRow { shard, event: Some(event), actor: Some(actor), .. } = row else { return };
-        match self.create_and_activate_room(room, GroupId(shard), event, actor).await {
+        let Some(reservation) = pending_reservation(row) else { return };
+        match self.create_and_activate_room(room, reservation).await {
             Ok(_) => tracing::info!(%room, "finished the interrupted creation of a room"),
             Err(failure) => tracing::warn!(%room, %failure, "a room's creation is not finished yet"),
         }
     }
+}
+
+/// Returns the reservation of a room whose creation is unfinished, or `None` if the room is active.
+fn pending_reservation(row: DirectoryRow) -> Option<RoomReserve> {
+    let DirectoryRow { active, event, actor, shard, spare_admin, .. } = row;
+    (!active).then_some(RoomReserve { event, actor, shard, spare_admin })
 }

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use unibus_host::files::{self, FileError, Identity, Profile};
 use unibus_proto::id::{ClusterId, Handle};
-use unibus_proto::v1::DeviceKind;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::{DeviceKind, User};
 use unibus_raft_store::env::{Clock, Rng};
 
 use super::child::Child;
@@ -21,6 +22,12 @@ const PROFILES_MAX: usize = 1_000;
 /// The admin user of a `dev` cluster, and the `unibusctl` profile that signs in as that user.
 pub(super) struct Admin {
     pub handle: String,
+    /// SHA-256 of the admin's user key in the cluster.
+    pub key_fingerprint: [u8; 32],
+    /// True if this start has added the admin to the cluster.
+    pub is_new: bool,
+    /// The nodes' addresses for clients, as written in the profile.
+    pub nodes: Vec<String>,
     /// Path of the admin's identity file, as written in the profile.
     pub identity: PathBuf,
     /// Path of the cluster's CA certificate, as written in the profile.
@@ -44,33 +51,44 @@ pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) ->
         Err(error) => return Err(error.to_string()),
     };
     let known = admin_add::find_user(&first.socket(), &handle).await?;
-    let note = match &known {
-        None => {
-            add_admin_user(first, &path, handle.clone()).await?;
-            None
-        }
-        Some(user) => stale_identity_warning(&path, &user.user_key),
+    let is_new = known.is_none();
+    let user = match known {
+        Some(user) => user,
+        None => add_admin_user(first, &path, handle.clone()).await?,
     };
+    let note = stale_identity_warning(&path, &user.user_key);
 
-    let nodes = children.iter().map(|child| child.file.listen.client.clone()).collect();
+    let nodes: Vec<String> = children.iter().map(|child| child.file.listen.client.clone()).collect();
     let ca = first.folder.join(&first.file.tls.client_ca);
     let config = files::config_dir().ok_or("write the profile \"dev\": neither XDG_CONFIG_HOME nor HOME is set")?;
     let (profile_name, old) = choose_profile(&config, dir)
         .ok_or("write a profile: too many profiles with names that begin with \"dev\" exist already; remove some")?;
     // The user may have replaced the admin's identity there.
-    let identity = old.map(|old| old.identity).filter(|path| known.is_some() && path.exists()).unwrap_or(path);
+    let identity = old.map(|old| old.identity).filter(|path| !is_new && path.exists()).unwrap_or(path);
     let note = note.filter(|_| identity.starts_with(dir));
     let profile_path = files::profile_path(&config, &profile_name);
-    Profile::new(identity.clone(), ca.clone(), nodes).save(&profile_path).map_err(|error| error.to_string())?;
+    Profile::new(identity.clone(), ca.clone(), nodes.clone()).save(&profile_path).map_err(|error| error.to_string())?;
     let current = fs::read_to_string(config.join("current")).unwrap_or_default();
     let is_default = profile_name == if current.trim().is_empty() { PROFILE_NAME } else { current.trim() };
-    Ok(Admin { handle: handle.to_string(), identity, ca, profile_name, profile_path, is_default, note })
+    Ok(Admin {
+        handle: handle.to_string(),
+        key_fingerprint: sha256(&user.user_key),
+        is_new,
+        nodes,
+        identity,
+        ca,
+        profile_name,
+        profile_path,
+        is_default,
+        note,
+    })
 }
 
-async fn add_admin_user(node: &Child, path: &Path, handle: Handle) -> Result<(), String> {
+async fn add_admin_user(node: &Child, path: &Path, handle: Handle) -> Result<User, String> {
     let identity = load_or_create_identity(path, handle)?;
     let cluster: ClusterId = node.file.cluster.id.parse().map_err(|error| format!("cluster.id: {error}"))?;
-    admin_add::add_admin(&node.socket(), &identity.public_card(), identity.device_list(cluster)).await.map(drop)
+    let added = admin_add::add_admin(&node.socket(), &identity.public_card(), identity.device_list(cluster)).await?;
+    Ok(added.user.unwrap_or_default())
 }
 
 fn load_or_create_identity(path: &Path, handle: Handle) -> Result<Identity, String> {

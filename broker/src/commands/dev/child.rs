@@ -173,6 +173,7 @@ fn spawn_node_process(folder: &Path, file: &NodeFile) -> io::Result<Process> {
     let log: File = OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("run").arg("--config").arg(folder.join("node.toml")).arg("--exit-with-stdin");
+    command.arg("--data-dir").arg(&file.data_dir);
     for (name, _) in std::env::vars_os() {
         let name = name.to_string_lossy().into_owned();
         // A variable for one node's address would set that of all.

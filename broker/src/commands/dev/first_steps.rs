@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use tokio::process::Command;
-use unibus_host::files::root_path;
 use unibus_host::input::text::shell_word;
 
 use super::admin::Admin;
@@ -18,29 +17,18 @@ const READ_ALL_ARGS: [&str; 5] = ["sub", DEMO_ROOM, "--from", "earliest", "--unt
 pub(super) struct Unibusctl(PathBuf);
 
 impl Unibusctl {
-    /// Finds `unibusctl` beside this executable, or else on the `PATH`. The error message begins with `step`.
-    pub fn find(step: &str) -> Result<Self, String> {
+    /// Finds `unibusctl` beside this executable, or else on the `PATH`.
+    pub fn find() -> Result<Self, String> {
         find_program().map(Self).ok_or_else(|| {
             format!(
-                "{step}: found no {CLI_PROGRAM_NAME} beside this program or on the PATH; build both with \
-                 `cargo programs` in a clone of the repository, or run `unibus-node dev`"
+                "start a local cluster: found no {CLI_PROGRAM_NAME} beside this program or on the PATH; install both \
+                 programs, or build both with `cargo programs` in a clone of the repository"
             )
         })
     }
 
-    /// Runs `unibusctl trust init` to create the root of trust, unless the admin already has a root. The root's
-    /// credential bundle is written to `dir`.
-    pub async fn ensure_root(&self, admin: &Admin, dir: &Path) -> Result<(), String> {
-        if root_path(&admin.identity).exists() {
-            return Ok(());
-        }
-        let mut command = self.build_command(admin, &["trust", "init", "--yes", "--out"]);
-        // Standard output is reserved for the ready line.
-        match command.arg(dir.join("recovery.credentials")).stdout(Stdio::null()).status().await {
-            Ok(status) if status.success() => Ok(()),
-            Ok(status) => Err(format!("--root: `{CLI_PROGRAM_NAME} trust init` failed with {status}")),
-            Err(error) => Err(format!("--root: run {}: {error}", self.0.display())),
-        }
+    pub fn path(&self) -> &Path {
+        &self.0
     }
 
     /// Publishes a message to an encrypted room and reads it, showing each command with its output.

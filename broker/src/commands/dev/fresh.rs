@@ -6,11 +6,12 @@ use std::io;
 use std::path::Path;
 
 use super::lock_cluster_dir;
+use crate::commands::install::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 
 /// The entries of the directory that belong to the cluster, besides the nodes' folders: the certificate authorities,
 /// and the credentials of the first admin and of the root.
 const CLUSTER_ENTRIES: [&str; 6] =
-    ["ca", "admin.identity", "admin.trust", "admin.root", "admin.certified-only", "recovery.credentials"];
+    ["ca", "admin.identity", "admin.trust", "admin.root", ROOT_FILE, ROOT_UNFINISHED_FILE];
 /// The folder in which the new cluster is written and the old one is deleted. An interruption during these slow steps
 /// thus leaves one whole cluster.
 const SCRATCH_DIR: &str = ".unibus-fresh";
@@ -77,7 +78,7 @@ mod tests {
         let dir = root.path().join("dev");
         let authority = || fs::read(dir.join("ca/peer-ca.crt")).unwrap();
         create_cluster_dir(&dir, 2, 1).unwrap();
-        for name in ["admin.identity", "admin.root", "admin.py", "bob.identity", "n3"] {
+        for name in ["admin.identity", "admin.root", ROOT_FILE, "admin.py", "bob.identity", "n3"] {
             fs::write(dir.join(name), name).unwrap();
         }
         let before = authority();

@@ -1,8 +1,8 @@
 //! `unibus-node dev`: runs real nodes as child processes on loopback. Their folders are written by the same code as
 //! those of `plan`.
 //!
-//! The directory holds the files that `plan` writes, each node's data, log and pid, and the first admin's identity.
-//! The next start resumes the cluster from that directory.
+//! The directory holds the files that `plan` writes, each node's data, log and pid, the first admin's identity and the
+//! root's credential bundle. The next start resumes the cluster from that directory.
 #![allow(clippy::disallowed_methods)] // A tool on a developer's machine: processes, sockets, time.
 
 mod admin;
@@ -10,6 +10,7 @@ mod child;
 mod first_steps;
 mod fresh;
 pub mod loopback;
+mod root;
 mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +24,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::Instant;
 use unibus_proto::limits::SHARDS_DEFAULT;
+use unibus_raft_store::identity::WAL_DIR;
 
 use super::args::{Dev, DevOptions};
 use crate::api::admin::STARTING_REASON;
@@ -48,17 +50,17 @@ const IP_UDP_HEADER_BYTES: u16 = 28;
 
 /// Runs `unibus-node dev`: starts a local cluster as child processes, and keeps it running until Ctrl-C.
 pub(super) async fn run(args: &Dev, options: &DevOptions) -> Result<(), String> {
-    run_cluster(args, options, None).await
+    run_cluster(args, options, false).await
 }
 
 /// Runs a local cluster until Ctrl-C. Once the nodes are ready, publishes and reads one encrypted message as a demo.
 pub async fn demo(args: &Dev) -> Result<(), String> {
-    run_cluster(args, &DevOptions::default(), Some(Unibusctl::find("demo")?)).await
+    run_cluster(args, &DevOptions::default(), true).await
 }
 
-async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) -> Result<(), String> {
+async fn run_cluster(args: &Dev, options: &DevOptions, is_demo: bool) -> Result<(), String> {
     let dir = std::path::absolute(&args.dir).map_err(|error| format!("--dir {}: {error}", args.dir.display()))?;
-    let root = options.root.then(|| Unibusctl::find("--root")).transpose()?;
+    let unibusctl = Unibusctl::find()?;
     let create = |dir: &Path| create_cluster_dir(dir, args.nodes, options.shards.unwrap_or(SHARDS_DEFAULT));
     if !dir.exists() {
         create(&dir)?;
@@ -91,7 +93,7 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
         biased;
         () = stop.wait() => Ok(()),
         () = script::read_commands(sender), if options.control => Ok(()),
-        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, demo, root, commands)) => {
+        outcome = Box::pin(set_up_and_supervise(&dir, &mut children, &unibusctl, is_demo, commands)) => {
             outcome
         }
     };
@@ -100,24 +102,21 @@ async fn run_cluster(args: &Dev, options: &DevOptions, demo: Option<Unibusctl>) 
     outcome
 }
 
-/// Waits until the cluster is ready, sets up its admin, announces it, and then keeps the nodes running. With
-/// `commands`, the announcement is a line of JSON for a script.
+/// Waits until the cluster is ready, sets up its admin and its root, announces it, and then keeps the nodes running.
+/// With `commands`, the announcement is a line of JSON for a script.
 async fn set_up_and_supervise(
     dir: &Path,
     children: &mut [Child],
-    demo: Option<Unibusctl>,
-    root: Option<Unibusctl>,
+    unibusctl: &Unibusctl,
+    is_demo: bool,
     commands: Option<UnboundedReceiver<String>>,
 ) -> Result<(), String> {
     let begun = Instant::now();
     let mut all: Vec<&mut Child> = children.iter_mut().collect();
     let outside = wait_until_ready(async || poll_readiness(&mut all).await).await?;
-    let ready = begun.elapsed();
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure_admin_and_profile(dir, &inside).await?;
-    if let Some(unibusctl) = root {
-        unibusctl.ensure_root(&admin, dir).await?;
-    }
+    root::ensure_root(unibusctl.path(), &admin, dir, &inside[0].socket()).await?;
     if let Some(commands) = commands {
         if let Some(note) = &admin.note {
             eprintln!("{note}");
@@ -126,14 +125,10 @@ async fn set_up_and_supervise(
         return script::serve_control_commands(children, &admin, commands).await;
     }
 
-    print_node_table(&inside, &admin, ready);
-    let has_room = match demo {
-        // The nodes keep running, so that the user can look for the cause.
-        Some(unibusctl) => {
-            unibusctl.publish_and_read_demo_message(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok()
-        }
-        None => false,
-    };
+    print_node_table(&inside, &admin, begun.elapsed());
+    // After a failed demo, the nodes keep running, so that the user can look for the cause.
+    let has_room = is_demo
+        && unibusctl.publish_and_read_demo_message(&admin).await.inspect_err(|why| eprintln!("{why}\n")).is_ok();
     first_steps::print_suggested_commands(&admin, has_room, inside.first().map(|child| child.pid()));
     print_non_members(&outside);
     child::supervise_nodes(children).await
@@ -246,7 +241,11 @@ fn load_node_configs(dir: &Path, nodes: u8) -> Result<Vec<(PathBuf, NodeFile)>, 
         );
     }
     let load = |folder: PathBuf| {
-        let file = config::load(&folder.join("node.toml"), &[]).map_err(|error| error.to_string())?;
+        let mut file = config::load(&folder.join("node.toml"), &[]).map_err(|error| error.to_string())?;
+        // An absolute `data_dir` is a path on the node's own host, to which this restored data has not been moved.
+        if folder.join(plan::RESTORED_DIR).join(WAL_DIR).exists() {
+            file.data_dir = plan::RESTORED_DIR.into();
+        }
         Ok((folder, file))
     };
     folders.into_iter().map(load).collect()

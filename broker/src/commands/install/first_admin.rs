@@ -1,5 +1,5 @@
 //! The steps of `install` that only a new cluster has: its admin, plan and profile before the nodes start, and its root
-//! and policies afterwards.
+//! afterwards.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,8 @@ use crate::setup::plan::{self, HostList, Ledger, Tuning};
 
 /// Name of the root's credential bundle in the plan.
 pub(in crate::commands) const ROOT_FILE: &str = "recovery.credentials";
+/// Name of the file that `unibusctl trust init` keeps beside [`ROOT_FILE`] until it has certified the cluster's users.
+pub(in crate::commands) const ROOT_UNFINISHED_FILE: &str = "recovery.credentials.unfinished";
 /// Name of a file that a plan has from its creation by `install` until the first installation is complete. It holds the
 /// first admin's handle. No other plan lets blank nodes form a cluster, because that would hide the loss of all disks.
 const UNFINISHED_FILE: &str = "unfinished";
@@ -129,11 +131,8 @@ fn copy_authority(identity: &Path, out: &Path) -> Result<PathBuf, String> {
 pub(super) fn finish(ctl: &Ctl, out: &Path) -> Result<(), String> {
     eprintln!("creating the root of trust");
     let root = out.join(ROOT_FILE);
-    let commands: [&[&str]; 3] = [
-        &["trust", "init", "--out", &root.to_string_lossy()],
-        &["trust", "root", "--certified-only"],
-        &["profile", "use", &ctl.profile_name],
-    ];
+    let commands: [&[&str]; 2] =
+        [&["trust", "init", "--out", &root.to_string_lossy()], &["profile", "use", &ctl.profile_name]];
     for command in commands {
         ctl.run(command).map_err(|why| format!("{why}\nrun this command again to finish the installation"))?;
     }

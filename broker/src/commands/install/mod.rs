@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use unibus_host::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
 
 use self::changes::Changes;
-pub(super) use self::first_admin::ROOT_FILE;
+pub(super) use self::first_admin::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 use self::hosts::Hosts;
 use super::args::Install;
 use super::ctl::{ClusterView, Ctl};
@@ -99,9 +99,20 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     hosts.report_unreached()?;
     if is_first {
         first_admin::finish(&ctl, out)?;
+    } else if view.lacks_root || out.join(ROOT_UNFINISHED_FILE).exists() {
+        create_missing_root(&ctl, args)?;
     }
     println!("{} of {} nodes are ready", editions.len(), list.cluster.node.len());
     Ok(())
+}
+
+/// Creates the root of a cluster that is already in use. That certifies its users, so `trust init` asks its questions.
+fn create_missing_root(ctl: &Ctl, args: &Install) -> Result<(), String> {
+    eprintln!("creating the root of trust with `unibusctl trust init`");
+    let file = args.out.join(ROOT_FILE);
+    let yes: &[&str] = if args.yes { &["--yes"] } else { &[] };
+    let created = ctl.run_in_terminal(&[&["trust", "init", "--out", &file.to_string_lossy()], yes].concat());
+    created.map_err(|why| format!("the nodes are ready, but their root of trust is not: {why}"))
 }
 
 /// Writes the plan's current bundles, and returns their editions. Returns `None` if the operator must now deploy one.

@@ -138,7 +138,8 @@ fn listen_ip(host: &str) -> String {
     }
 }
 
-fn is_loopback(host: &str) -> bool {
+/// Returns true if `host` is a name or an address that always means this machine.
+pub(crate) fn is_loopback(host: &str) -> bool {
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 

@@ -27,7 +27,7 @@ pub use error::PlanError;
 pub(crate) use extend::{client_ca_file, record_move, set_aliases};
 pub use extend::{extend, is_plan};
 pub use folder::Tuning;
-pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, replace_file, restored_dir};
+pub(crate) use folder::{RESTORED_DIR, SYSTEMD_STATE_DIR, create_dir, is_loopback, replace_file, restored_dir};
 pub(crate) use follow::{Member, follow_cluster};
 pub use hosts::{ClusterFile, Host};
 pub(crate) use ledger::Ledger;

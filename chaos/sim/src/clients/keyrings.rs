@@ -28,6 +28,7 @@ use unibus_sim_node::sim::join::SimJoinHandle;
 use unibus_sim_node::sim::random::Random;
 use unibus_sim_node::sim::runtime::SimRuntime;
 
+use crate::root;
 use crate::run::{Run, liveness};
 
 /// Longest pause of each client, in milliseconds. Signatures and key exchanges cost real time, so there are few.
@@ -117,6 +118,7 @@ impl Vault {
         let admin = run.client().await;
         let cards = [&kay, &lee, &mia, &ned, &stranger].map(Identity::public_card);
         futures::future::try_join_all(cards.iter().map(|card| admin.add_user(card, UserRole::Member))).await?;
+        root::entitle(&admin, &kay.handle, "vault.>").await?;
 
         let kay = run.load().connect(&run.platform(FIRST_CLIENT), &kay, None).await;
         let lee = run.load().connect(&run.platform(FIRST_CLIENT + 1), &lee, None).await;

@@ -12,6 +12,7 @@ use unibus_client::{Client, Error, ErrorCode, Start};
 use unibus_host::files::PublicCard;
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
 use unibus_proto::principal::Principal;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{ConsumerSettings, Right, Room, RoomPolicy, RoomRetention, RoomRole, UserRole};
 use unibus_sim_node::history::record::Recorder;
@@ -64,7 +65,8 @@ fn subject(writer: u64) -> Subject {
 pub struct Owned {
     writer: u64,
     room: RoomId,
-    /// The user key of all users that it adds; none of them ever signs in.
+    /// The user key of all users that it adds; none of them ever signs in. They get no certificates, so that each
+    /// write is one log entry.
     user_key: [u8; 32],
 }
 
@@ -107,7 +109,7 @@ impl Owned {
         match kind {
             Kind::Users => {
                 let card = PublicCard { handle: user, user_key: self.user_key };
-                client.add_user(&card, UserRole::Member).await.map(drop)
+                client.register_user(&card, UserRole::Member).await.map(drop)
             }
             Kind::Grants => {
                 let filter: SubjectFilter = "registers.>".parse().expect("a valid filter");
@@ -117,7 +119,9 @@ impl Owned {
                 let retention = Some(RoomRetention { max_messages: setting, ..RoomRetention::default() });
                 client.update_room_policy(self.room, |policy| RoomPolicy { retention, ..policy }).await.map(drop)
             }
-            Kind::Members => client.add_member(self.room, &user, RoomRole::Reader).await.map(drop),
+            Kind::Members => {
+                client.add_known_member(self.room, &user, RoomRole::Reader, sha256(&self.user_key)).await.map(drop)
+            }
             Kind::Consumer => {
                 let settings = ConsumerSettings { ack_wait_ms: setting, ..ConsumerSettings::default() };
                 client.put_consumer(self.room, &self.consumer(), settings, Start::Earliest).await.map(drop)

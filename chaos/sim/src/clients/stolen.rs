@@ -1,5 +1,6 @@
 //! A member of an encrypted room whose machine was stolen gets another key. Nobody encrypts for it until an admin of
-//! the room has signed it. The other members go on, see the change, and read earlier messages.
+//! the room has signed it. The other members, who have compared the earlier key, go on, see the change, and read
+//! earlier messages.
 
 use std::path::Path;
 
@@ -98,6 +99,10 @@ async fn script(run: &Run, plan: &Plan, dir: &Path, kind: &str, keyrings: bool) 
     }
     let erin = Member::new(run, first_client + 1, &stolen, &subject, &keys("erin")).await?;
     let frank = Member::new(run, first_client + 2, &other, &subject, &keys("frank")).await?;
+    // A device accepts a certified admin's change in silence, unless its user has compared the earlier key.
+    for member in [&alice, &frank] {
+        member.sealer.verify(stolen.device_id(), Some(&stolen.handle)).await?;
+    }
     erin.say("one").await?;
     alice.say("two").await?;
     frank.say("three").await?;

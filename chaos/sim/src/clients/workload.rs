@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use openraft_rt::AsyncRuntime;
 use unibus_client::{Client, ClientConfig, Error, ErrorCode, Item, Publisher, Receipt, Start, SubscribeOptions};
-use unibus_host::files::Identity;
+use unibus_host::files::{Identity, Root};
 use unibus_proto::code::Outcome as Happened;
 use unibus_proto::id::{ClusterId, RoomId};
 use unibus_proto::position::Sequence;
@@ -36,6 +36,8 @@ pub struct Load {
     pub addresses: Vec<String>,
     /// The cluster.
     pub cluster: ClusterId,
+    /// The root of trust in every client's credentials.
+    pub root: Root,
     /// Set when no new publish may begin.
     pub stop: Arc<AtomicBool>,
 }
@@ -49,7 +51,7 @@ impl Load {
     pub async fn connect(&self, platform: &SimPlatform, identity: &Identity, pin: Option<String>) -> Client {
         loop {
             let config = self.config().pinned(pin.clone());
-            match Client::connect(platform.clone(), config, identity.clone()).await {
+            match Client::connect(platform.clone(), config, identity.clone().with_root(Some(self.root))).await {
                 Ok(client) => return client,
                 Err(error) => {
                     Handle::current().note(&format!("client {:?} cannot connect: {error}", platform.endpoint()));

@@ -17,7 +17,7 @@ use futures::future::{OptionFuture, select};
 use openraft_rt::{AsyncRuntime, Instant};
 use parking_lot::{Mutex, MutexGuard};
 use unibus_client::Client;
-use unibus_host::files::Identity;
+use unibus_host::files::{Identity, Root};
 use unibus_proto::id::{NodeId, RequestId, RoomId};
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{AddUserRequest, DeviceKind, UserRole};
@@ -36,6 +36,7 @@ use unibus_sim_node::sim::timer::SimInstant;
 
 use crate::clients::workload::{self, Load, Producer, ReaderPlan};
 use crate::platform::SimPlatform;
+use crate::root;
 
 /// Longest time until a cluster of blank nodes forms, and until a healed one serves.
 pub(crate) const READY: Duration = Duration::from_secs(30);
@@ -191,6 +192,7 @@ pub struct Run {
     has_state: bool,
     load: Load,
     pub(crate) identity: Identity,
+    recovery: Identity,
     pub(crate) fired: Arc<Mutex<BTreeMap<&'static str, u64>>>,
     pub(crate) clients: Arc<Mutex<Vec<Endpoint>>>,
     /// True while a node runs from an older copy of its directory, and the outcome is open.
@@ -205,10 +207,13 @@ impl Run {
         let mut random = Random::stream(plan.seed, "user", 0);
         let handle = "alice".parse().expect("a valid handle");
         let identity = Identity::generate(handle, DeviceKind::Service, 1, |buffer| random.fill(buffer));
+        let recovery = root::recovery(&mut Random::stream(plan.seed, "root", 0));
+        let root = Root::of(&recovery);
         let load = Load {
             recorder: recorder.clone(),
             addresses: cluster.ids().into_iter().map(client_address).collect(),
             cluster: cluster.cluster_id(),
+            root,
             stop: Arc::new(AtomicBool::new(false)),
         };
         let (fired, clients, backup) = (Arc::default(), Arc::default(), Arc::default());
@@ -220,7 +225,8 @@ impl Run {
             seed: plan.seed,
             has_state: plan.state,
             load,
-            identity,
+            identity: identity.with_root(Some(root)),
+            recovery,
             fired,
             clients,
             is_set_back: Arc::default(),
@@ -361,7 +367,7 @@ impl Run {
         }
     }
 
-    /// Starts the nodes in random order, adds the user, and makes the rooms.
+    /// Starts the nodes in random order, adds the user, creates the root, and makes the rooms.
     pub async fn set_up(&self, plan: &Plan) -> Result<Vec<RoomId>, Violation> {
         let mut random = Random::stream(plan.seed, "start", 0);
         let mut ids = self.cluster.ids();
@@ -375,6 +381,8 @@ impl Run {
             self.add_user().await?;
         }
         let client = self.load.connect(&self.platform(0), &self.identity, None).await;
+        let created = root::create(&client, &self.recovery).await;
+        created.map_err(|error| liveness(format!("the root cannot be created: {error}")))?;
         workload::create_rooms(&client, plan.rooms).await.map_err(liveness)
     }
 

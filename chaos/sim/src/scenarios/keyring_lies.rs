@@ -16,9 +16,9 @@ use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     DeviceBundle, DeviceEnd, DeviceKind, DeviceList, GetAudienceRequest, GetAudienceResponse, GetDeviceListResponse,
-    GetKeyringRequest, GetKeyringResponse, GetRoomResponse, Keyring, Mail, PutKeyringRequest, ReadMailboxResponse,
-    ReadRosterResponse, RoomPolicy, RoomRef, RoomRole, RosterEntry, RosterEvent, RosterOp, SealedBody, Signed,
-    StoredKeyring, UserRole, room_ref,
+    GetKeyringRequest, GetKeyringResponse, GetRoomCreationResponse, GetRoomResponse, Keyring, Mail, PutKeyringRequest,
+    ReadMailboxResponse, ReadRosterResponse, RoomPolicy, RoomRef, RoomRole, RosterEntry, RosterEvent, RosterOp,
+    SealedBody, Signed, StoredKeyring, UserRole, room_ref,
 };
 use unibus_sim_node::invariants::Violation;
 use unibus_sim_node::plan::Plan;
@@ -398,7 +398,7 @@ impl<'a> Scene<'a> {
                     let policy = answer.room.as_mut().and_then(|room| room.policy.as_mut());
                     policy.into_iter().for_each(|policy| policy.encrypt = false);
                 });
-                refuses("a plaintext room", "the encrypted room").await?;
+                refuses("a plaintext room", "encrypted").await?;
             }
             say(program, &self.subject, "after the lies").await?;
         }
@@ -410,6 +410,8 @@ impl<'a> Scene<'a> {
         let again = subject("team.again");
         self.create(&again).await?;
         let earlier = self.admin.room(&again).await?;
+        let creation: GetRoomCreationResponse =
+            self.liar.record("GetRoomCreation", self.alice.creation_of(&again)).await?;
         let bobs = diskless(&self.bob);
         self.reads(&bobs, self.said(&self.admin, &again, "in the earlier room").await?).await?;
         let trusting = diskless(&self.bob).trusting(bobs.export_trust().await?);
@@ -429,6 +431,7 @@ impl<'a> Scene<'a> {
                 // Honest nodes give no audience of a removed room, so the lie makes the SDK ask for the roster alone.
                 let shown = unibus_proto::v1::Room { keyrings: false, ..earlier.clone() };
                 self.liar.tell("GetRoom", move |answer: &mut GetRoomResponse| answer.room = Some(shown.clone()));
+                self.liar.forge("GetRoomCreation", &creation);
                 self.show_roster(|page| page.entries.retain(|entry| event_of(entry).op() != RosterOp::Close));
                 let lie = format!("an earlier creation, {who}");
                 self.refuses(&lie, program.fork(), &again, "admin").await?;
@@ -519,7 +522,7 @@ fn without_keyring(message: &Received) -> Received {
     resealed(message, &SealedBody { keyring_id: Bytes::new(), ticket: Bytes::new(), ..seal_of(message) })
 }
 
-fn event_of(entry: &RosterEntry) -> RosterEvent {
+pub(super) fn event_of(entry: &RosterEntry) -> RosterEvent {
     entry.event.as_ref().and_then(|event| event.decode_unverified().ok()).expect("an event")
 }
 

@@ -24,10 +24,11 @@ use unibus_sim_node::invariants::Violation;
 use unibus_sim_node::plan::Plan;
 use unibus_sim_node::sim::random::Random;
 
-use super::keyring_lies::Failure;
+use super::keyring_lies::{Failure, event_of};
 use super::scene::with_letters;
 use super::{signing_lies, state_lies};
 use crate::liar::Liar;
+use crate::root;
 use crate::run::{Report, Run, locked, scripted};
 
 const INVARIANT: &str = "P7 a node's lies are detected";
@@ -184,7 +185,7 @@ impl<'a> Scene<'a> {
             let policy = answer.room.as_mut().and_then(|room| room.policy.as_mut());
             policy.into_iter().for_each(|policy| policy.encrypt = false);
         });
-        self.refuses("that the room is not encrypted", &self.sealer, "it was the encrypted room").await?;
+        self.refuses("that the room is not encrypted", &self.sealer, "was created encrypted").await?;
 
         let cluster = self.alice.cluster_id();
         let backup = KeyBackup {
@@ -229,7 +230,7 @@ impl<'a> Scene<'a> {
         let program = self.stranger("alice");
         for lie in ["an invented roster", "an invented roster, at the second attempt"] {
             show(invented.clone());
-            self.refuses(lie, &program, "creation event differs").await?;
+            self.refuses(lie, &program, "two different creations").await?;
         }
         show(invented);
         self.judge(
@@ -304,33 +305,43 @@ impl<'a> Scene<'a> {
 
     /// Only the signature of an admin who removed the room frees its subject for another one.
     async fn about_removal(&self) -> Result<Result<(), Violation>, Error> {
-        let says = "no signature of an admin who removed";
         let other = self.alice.create_room_with(&"team.other".parse().expect("a subject"), with_letters()).await?.room;
-        let first = self.alice.room(&self.subject).await?.room_id;
-        let swap = move |answer: &mut GetRoomResponse| answer.room = Some(other.clone());
-        self.liar.tell("GetRoom", swap.clone());
+        self.liar.tell("GetRoom", move |answer: &mut GetRoomResponse| answer.room = Some(other.clone()));
+        let says = "does not begin with a signed creation of team.secrets";
         if let Err(believed) = self.refuses("another room in its place", &self.stranger("alice"), says).await {
             return Ok(Err(believed));
         }
-        let (mallory, cluster) = (self.mallory.clone(), self.alice.cluster_id());
-        self.liar.tell("GetRoom", swap);
-        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
-            let last = answer.entries.last().cloned();
-            let event = last.as_ref().and_then(|last| last.event.as_ref()?.decode_unverified::<RosterEvent>().ok());
-            if let Some(last) = last.filter(|_| event.is_some_and(|event| event.room_id == first)) {
-                let close = RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() };
-                answer.entries.push(forged(&mallory, &last, cluster, close));
+
+        // Bob is entitled to the subject, but was no admin of its first room. Alice's key store misses the removal.
+        root::entitle(&self.alice, &self.bob.identity().handle, self.subject.as_str()).await?;
+        self.alice.remove_room(&self.subject).await?;
+        self.bob.create_room_with(&self.subject, with_letters()).await?;
+        self.bob.add_member(&self.subject, &self.alice.identity().handle, RoomRole::Member).await?;
+        for (lie, forger) in [("a successor without a removal", None), ("a removal by nobody", Some(&self.mallory))] {
+            self.hide_removal(forger.cloned());
+            let says = "no signature of an admin who removed";
+            if let Err(believed) = self.refuses(lie, &self.stranger("alice"), says).await {
+                return Ok(Err(believed));
             }
-        });
-        if let Err(believed) = self.refuses("a removal by nobody", &self.stranger("alice"), says).await {
-            return Ok(Err(believed));
         }
 
-        self.alice.remove_room(&self.subject).await?;
-        self.alice.create_room_with(&self.subject, with_letters()).await?;
-        self.alice.add_member(&self.subject, &self.bob.identity().handle, RoomRole::Member).await?;
         self.say(&self.sealer, "in the next room").await?;
         self.bobs.resolve(&self.subject).await.map(|_| Ok(()))
+    }
+
+    /// Hides the event that removes a room. With a `forger`, shows one that the forger has signed in its place.
+    fn hide_removal(&self, forger: Option<Identity>) {
+        let cluster = self.alice.cluster_id();
+        self.liar.tell("ReadRoster", move |answer: &mut ReadRosterResponse| {
+            let removal = answer.entries.pop_if(|entry| event_of(entry).op() == RosterOp::Close);
+            if removal.is_some()
+                && let Some(forger) = &forger
+                && let Some(last) = answer.entries.last().cloned()
+            {
+                let close = RosterEvent { op: RosterOp::Close.into(), ..RosterEvent::default() };
+                answer.entries.push(forged(forger, &last, cluster, close));
+            }
+        });
     }
 
     /// A forged roster change after `last` that adds mallory.

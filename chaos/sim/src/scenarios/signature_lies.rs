@@ -13,8 +13,8 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    Acceptance, GetInvitationResponse, GetRoomResponse, MessageSignature, ReadRosterResponse, RoomPolicy, RoomRole,
-    Signed,
+    Acceptance, GetCertificatesResponse, GetInvitationResponse, GetRoomResponse, MessageSignature, ReadRosterResponse,
+    RoomPolicy, RoomRole, Signed,
 };
 use unibus_sim_node::invariants::Violation;
 use unibus_sim_node::plan::Plan;
@@ -194,6 +194,15 @@ impl Scene<'_> {
         let acceptance = Acceptance { user: mallory.handle.to_string(), user_key };
         let signers = [&nodes_token.key, mallory.user_signer().expect("mallory has a user key")];
         let forged = Signed::sign(cluster, &acceptance, &signers);
+        let in_certificate = forged.clone();
+        self.liar.tell("GetCertificates", move |answer: &mut GetCertificatesResponse| {
+            answer.paths.iter_mut().for_each(|path| path.acceptance = Some(in_certificate.clone()));
+        });
+        let found = inviter.fingerprint_of(&mallory.handle).await;
+        self.fails("a swapped key in the certificate", ErrorCode::Corrupt, found)?;
+
+        // Without a certificate, the inviting device asks for the invitation.
+        self.liar.tell("GetCertificates", |answer: &mut GetCertificatesResponse| answer.paths.clear());
         self.liar.tell("GetInvitation", move |answer: &mut GetInvitationResponse| {
             answer.invitation.iter_mut().for_each(|stored| stored.acceptance = Some(forged.clone()));
         });
@@ -201,10 +210,11 @@ impl Scene<'_> {
         self.fails("a swapped key in the acceptance", ErrorCode::Forbidden, found)?;
 
         let true_key = sha256(&self.admin.user(&mallory.handle).await?.user_key);
-        match inviter.fingerprint_of(&mallory.handle).await? {
-            Some(found) if found == true_key => Ok(()),
-            found => Err(Failure(format!("the invitee's key without a lie: found {found:?}"))),
+        let found = inviter.fingerprint_of(&mallory.handle).await?;
+        if found != true_key {
+            return Err(Failure(format!("the invitee's key without a lie: found {found:?}")));
         }
+        Ok(())
     }
 }
 

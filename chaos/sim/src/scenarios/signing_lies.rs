@@ -8,7 +8,8 @@ use unibus_client::{Client, Error, ErrorCode};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    AppendRosterRequest, GetRoomResponse, ListMembersResponse, ReadRosterResponse, Room, RoomPolicy, RoomRole,
+    AppendRosterRequest, GetRoomCreationResponse, GetRoomResponse, ListMembersResponse, ReadRosterResponse, Room,
+    RoomPolicy, RoomRole,
 };
 
 use super::keyring_lies::Failure;
@@ -26,8 +27,16 @@ pub(super) async fn play(liar: &Liar, alice: &Client, bob: &Handle, dir: &Path) 
     let plaintext = RoomPolicy { encrypt: false, ..encrypted };
     let [lobby, vault] = ["signing.lobby", "signing.vault"].map(|name| name.parse::<Subject>().expect("a subject"));
     admin().create_room(&lobby, plaintext).await?;
+    let earlier = alice.create_room(&vault, plaintext).await?.room;
+    let earlier_creation: GetRoomCreationResponse = liar.record("GetRoomCreation", alice.creation_of(&vault)).await?;
+    alice.remove_room(&vault).await?;
     let created = admin().create_room(&vault, encrypted).await?.room;
     let vault_id = RoomId::from_bytes(&created.room_id).expect("an id");
+
+    // The earlier room is genuine, so only the pin from the new room's creation tells against it.
+    show(earlier);
+    liar.forge("GetRoomCreation", &earlier_creation);
+    refused(liar, "an earlier plaintext room in place of a new one", program().resolve(&vault).await)?;
 
     show(Room { policy: Some(plaintext), ..created.clone() });
     refused(liar, "that a new room is plaintext", program().resolve(&vault).await)?;

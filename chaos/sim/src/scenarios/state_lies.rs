@@ -26,6 +26,7 @@ use unibus_sim_node::sim::runtime::SimRuntime;
 use super::keyring_lies::{Failure, Played, diskless, newest, say, sign_up, subject, text};
 use crate::clients::keyrings::create_encrypted;
 use crate::liar::Liar;
+use crate::root;
 use crate::run::{Run, locked};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -238,6 +239,7 @@ impl Scene<'_> {
     async fn about_planted_keyrings(&self) -> Played {
         let room = &self.room;
         let elsewhere = subject("state.elsewhere");
+        root::entitle(&self.admin, &self.outsider.identity().handle, elsewhere.as_str()).await?;
         self.create(&self.outsider, &elsewhere, &self.admin).await?;
         let foreign = self.written(&self.outsider, &elsewhere, "a").await?;
         let planted_id = foreign.terms().map(|terms| terms.keyring_id.clone()).unwrap_or_default();

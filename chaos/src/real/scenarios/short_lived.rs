@@ -5,6 +5,7 @@ use futures::future::try_join_all;
 use serde_json::{Value, json};
 use unibus_client::{Error, Unibus};
 use unibus_proto::v1::{ListKeyringsRequest, RoomRef, RoomRole, UserRole, room_ref};
+use unibus_sim::root;
 
 use crate::real::floor::{FloorConfig, minted};
 use crate::real::stage::Stage;
@@ -67,6 +68,7 @@ pub async fn run(config: &ShortLivedConfig) -> Result<ShortLivedReport, String> 
 async fn play(each: u64, stage: &Stage, report: &mut ShortLivedReport) -> Result<(), String> {
     let failed = |error: Error| error.to_string();
     let reader = join(stage, "reader").await?;
+    root::entitle(stage.client(), &reader.identity().handle, ROOM).await.map_err(failed)?;
     reader.create_room(ROOM).await.map_err(failed)?;
     let mut writers = Vec::new();
     for number in 0..USERS {

@@ -59,7 +59,7 @@ impl World {
     pub fn end_step(&mut self) -> Checked {
         if self.is_deceived {
             // A handle keeps what it was told at a room's first use, whatever its key store learns later.
-            for program in self.programs.values_mut().filter(|program| !program.sender.verifies_creators()) {
+            for program in self.programs.values_mut().filter(|program| !program.sender.has_root) {
                 program.publishers.clear();
                 program.states.clear();
             }

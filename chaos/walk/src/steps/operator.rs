@@ -6,8 +6,8 @@ use std::time::Duration;
 use unibus_client::Platform;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
-use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, Right, UserRole, UserStatus};
-use unibus_sim::backups;
+use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, UserRole, UserStatus};
+use unibus_sim::{backups, root};
 use unibus_sim_node::cluster::Saved;
 use unibus_sim_node::plan::healing::SILENCE_MS;
 use unibus_sim_node::sim::grpc::authority_signature;
@@ -89,12 +89,8 @@ impl World {
         self.model.forbids_plaintext = forbids;
 
         // Certificates never end, so the nodes let a former admin create only the rooms that a grant covers.
-        if self.root().is_some() {
-            let principal = Principal::User(deputy.handle());
-            let filter = OWN_ROOMS.parse().expect("a filter");
-            self.ask(User::Ada, Wish::Entitle(deputy.name(), OWN_ROOMS.into()));
-            self.site.insist(async || admin.client().add_grant(&principal, &filter, &[Right::Create]).await).await?;
-        }
+        self.ask(User::Ada, Wish::Entitle(deputy.name(), OWN_ROOMS.into()));
+        self.site.insist(async || root::entitle(admin.client(), &deputy.handle(), OWN_ROOMS).await).await?;
         Ok(true)
     }
 

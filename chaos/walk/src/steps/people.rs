@@ -15,7 +15,7 @@ use unibus_sim_node::cluster::client_address;
 
 use super::consumers::all_rooms;
 use crate::coverage::api;
-use crate::route::{INVITATION_LIFETIME, Place, Protection, RECOVERY, Role, Rooting, User};
+use crate::route::{INVITATION_LIFETIME, Place, Protection, RECOVERY, Role, User};
 use crate::site::sleep;
 use crate::verdict::{Checked, ensure};
 use crate::witness::Wish;
@@ -33,12 +33,12 @@ impl World {
         let kind = if self.setting.people.contains(&user) { DeviceKind::Person } else { DeviceKind::Service };
         let identity = Identity::generate(user.handle(), kind, 1, |bytes| self.random.fill(bytes));
         self.kept.remove(&user);
-        self.adopt(user, identity)
+        self.assign_identity(user, identity)
     }
 
-    /// Makes an identity that of a user, and gives it the root.
-    pub fn adopt(&mut self, user: User, identity: Identity) -> Identity {
-        let identity = identity.with_root(self.root());
+    /// Makes an identity that of a user, and gives it the root unless the user's programs adopt it.
+    pub fn assign_identity(&mut self, user: User, identity: Identity) -> Identity {
+        let identity = identity.with_root((!self.setting.adopting.contains(&user)).then(|| self.root()));
         self.site.witness.lock().meet(&identity);
         self.identities.insert(user, identity.clone());
         identity
@@ -59,35 +59,43 @@ impl World {
         let bus = self.start_program(user, device);
         self.site.insist(async || bus.client().who_am_i().await).await?;
         self.site.insist(async || api!(bus.keys()).be_ready().await).await?;
+        if !self.is_deceived {
+            let root = self.site.insist(async || bus.client().root().await).await?;
+            ensure!(Access, root == self.root(), "the program has the root {root}");
+            self.site.witness.lock().note_root(self.programs[&user].sender);
+        }
         Ok(bus)
     }
 
-    /// Forms the cluster, and adds its first users through a node's local socket.
+    /// Forms the cluster, and adds the admin through a node's local socket. She creates the root, and adds the others.
     pub async fn found(&mut self) -> Checked {
         self.site.heal().await?;
         sleep(FEATURES_DELAY).await;
-        self.recovery = (self.setting.root != Rooting::None).then(|| self.bystander(RECOVERY));
         for name in [User::Bob.name(), User::Eve.name(), RECOVERY] {
             self.add_impostor(name.parse().expect("a handle"));
         }
 
+        let identity = self.new_identity(User::Ada);
+        let request = AddUserRequest {
+            request_id: RequestId([1; 16]).to_bytes(),
+            handle: User::Ada.name().into(),
+            user_key: identity.user_key.to_bytes().to_vec().into(),
+            role: UserRole::Admin.into(),
+            ..AddUserRequest::default()
+        };
         let mut socket = UserServiceClient::new(self.site.platform().local().channel(&client_address(NodeId(1))));
-        for (user, role) in [(User::Ada, UserRole::Admin), (User::Bob, UserRole::Member), (User::Cy, UserRole::Member)]
-        {
+        socket.add_user(request).await.map_err(Error::from)?;
+        self.create_root(&self.site.container(User::Ada.name(), identity.clone())).await?;
+        let admin = self.sign_in(User::Ada, identity).await?;
+
+        for user in [User::Bob, User::Cy] {
             let identity =
                 if self.setting.kept.contains(&user) { self.new_keeper(user) } else { self.new_identity(user) };
-            let request = AddUserRequest {
-                request_id: RequestId([user as u8 + 1; 16]).to_bytes(),
-                handle: user.name().into(),
-                user_key: identity.user_key.to_bytes().to_vec().into(),
-                role: role.into(),
-                ..AddUserRequest::default()
-            };
-            socket.add_user(request).await.map_err(Error::from)?;
+            self.ask(User::Ada, Wish::Certify(user.name()));
+            admin.client().add_user(&identity.public_card(), UserRole::Member).await?;
             let device = self.first_device(user).await?;
             self.sign_in(user, device).await?;
         }
-        self.certify().await?;
         self.end_step()
     }
 
@@ -284,7 +292,7 @@ impl World {
         self.backup = None;
         let bus = self.sign_in(user, identity).await?;
         let joined = self.site.insist(async || bus.keys().join_rooms(&token).await).await?;
-        ensure!(Access, joined.root == self.root(), "the invitation has the root {:?}", joined.root);
+        ensure!(Access, joined.root == Some(self.root()), "the invitation has the root {:?}", joined.root);
         self.note_member(place, user, Role::Member, Some(User::Ada)).await
     }
 }

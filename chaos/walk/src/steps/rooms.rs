@@ -48,7 +48,6 @@ impl World {
     pub async fn create_room(&mut self, place: Place, protection: Protection, keeping: Keeping) -> Checked<bool> {
         let bus = self.bus(User::Ada);
         let is_allowed = protection.encrypts() || !self.model.forbids_plaintext;
-        let repeats = self.site.repeats.get();
         let create = async || match (protection, keeping) {
             (Protection::Encrypted, Keeping::Always) => api!(bus.create_room(place.name())).await,
             _ => api!(bus.client()).create_room_with(&place.subject(), settings(protection, keeping)).await,
@@ -61,10 +60,6 @@ impl World {
             return Ok(false);
         }
 
-        // A fault may have interrupted the creation before it added the spare admin.
-        if self.has_spare_admin(protection) && self.site.repeats.get() > repeats {
-            self.site.insist(async || bus.client().complete_room(&place.subject()).await).await?;
-        }
         let room = Room {
             id: self.room_id(&bus, place.name()).await?,
             protection,
@@ -79,7 +74,10 @@ impl World {
             values: BTreeMap::new(),
         };
         self.model.rooms.insert(place, room);
-        self.note_member(place, User::Ada, Role::Admin, None).await
+        self.note_member(place, User::Ada, Role::Admin, None).await?;
+        let head = self.model.room(place).head;
+        ensure!(Counts, head == 0, "the creation of a room has taken {head} sequences");
+        Ok(true)
     }
 
     pub async fn remove_room(&mut self, user: User, place: Place) -> Checked<bool> {
@@ -246,8 +244,7 @@ impl World {
         let found: Vec<_> = found.iter().map(|member| (member.user.as_str(), member.role())).collect();
         let members = self.model.room(place).members.iter();
         let mut expected: Vec<_> = members.map(|(user, role)| (user.name(), room_role(*role))).collect();
-        expected
-            .extend(self.has_spare_admin(self.model.rooms[&place].protection).then_some((RECOVERY, RoomRole::Admin)));
+        expected.extend(self.model.rooms[&place].protection.has_spare_admin().then_some((RECOVERY, RoomRole::Admin)));
         ensure!(Counts, found == expected, "the members are {found:?}, expected {expected:?}");
         Ok(true)
     }

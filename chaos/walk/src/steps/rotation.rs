@@ -15,7 +15,7 @@ impl World {
     pub fn new_keeper(&mut self, user: User) -> Identity {
         let identity = keeper_identity(user.handle(), DeviceKind::Service, 1, |bytes| self.random.fill(bytes));
         self.kept.insert(user);
-        self.adopt(user, identity)
+        self.assign_identity(user, identity)
     }
 
     fn keeper(&self, user: User) -> Checked<Keeper> {

@@ -102,7 +102,7 @@ impl World {
         self.check_not_freed(id).await?;
 
         self.toggle_access(user).await?;
-        if self.has_spare_admin(Protection::Encrypted) && !is_private {
+        if !is_private {
             self.check_not_freed(id).await?;
             self.rescue(user, &subject).await?;
         } else {
@@ -125,8 +125,7 @@ impl World {
     }
 
     async fn rescue(&self, creator: User, subject: &Subject) -> Checked {
-        let identity = self.recovery.clone().expect("the spare admin is the root");
-        let recovery = self.site.container(RECOVERY, identity.with_root(self.root()));
+        let recovery = self.site.container(RECOVERY, self.recovery.clone().with_root(Some(self.root())));
         let rooms = [subject.clone()];
         self.site.ask(RECOVERY, Wish::HandOver(subject.to_string(), creator.name(), User::Ada.name()));
         let done =
@@ -134,7 +133,7 @@ impl World {
         ensure!(Progress, done.left.is_empty(), "{done:?}");
 
         // A service would refuse the room, because its creator is not entitled.
-        if !self.programs[&User::Ada].sender.verifies_creators() {
+        if !self.programs[&User::Ada].sender.is_service {
             let admin = self.bus(User::Ada);
             let read =
                 self.site.insist(async || admin.read(subject.as_str(), Start::Earliest, 1).await).await?.messages;

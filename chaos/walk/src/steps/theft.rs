@@ -83,11 +83,10 @@ fn wrapped_for(liar: &Mutex<Liar>) -> BTreeSet<Bytes> {
 
 impl World {
     pub async fn theft(&mut self, loot: Loot) -> Checked<bool> {
-        let Some(recovery) = self.recovery.clone() else { return Ok(false) };
         if !self.come_to_rest().await? {
             return Ok(false);
         }
-        let root = self.root();
+        let root = Some(self.root());
         let cluster = self.site.cluster.cluster_id();
         let subject = self.new_subject();
         let number = self.random.next_u64();
@@ -100,7 +99,7 @@ impl World {
             site: &self.site,
             loot,
             subject,
-            root: self.site.outsider(recovery.with_root(root), Liar::shared()),
+            root: self.site.outsider(self.recovery.clone().with_root(root), Liar::shared()),
             stolen: victim.add_device(cluster, 2, &mut fill, |_| {}).expect("it has the user key"),
             victim,
             token: InvitationToken::generate(name("mole"), cluster, String::new(), Vec::new(), &mut fill),

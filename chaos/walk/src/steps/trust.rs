@@ -1,15 +1,14 @@
 //! The root, services that have only their bundle, and strangers who take subjects.
 
-use unibus_client::{Error, ErrorCode};
+use unibus_client::{Error, ErrorCode, Reason};
 use unibus_host::files::{Identity, Root};
-use unibus_proto::principal::Principal;
-use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceKind, Right, RoomRole, UserCertificate, UserRole};
+use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
+use unibus_sim::root;
 
 use super::rooms::settings;
 use crate::coverage::api;
-use crate::route::{Keeping, Place, Protection, RECOVERY, Rooting, STRANGER, User};
+use crate::route::{Keeping, Place, Protection, RECOVERY, STRANGER, User};
 use crate::site::now;
 use crate::verdict::{Checked, ensure};
 use crate::witness::Wish;
@@ -19,44 +18,39 @@ async fn say(bus: &Bus, subject: &Subject) -> Result<(), Error> {
     Box::pin(bus.publisher(subject.as_str()).await?.send("hello")).await.map(drop)
 }
 
+async fn ensure_room(bus: &Bus, subject: &Subject) -> Result<(), Error> {
+    bus.ensure_room_with(subject.as_str(), settings(Protection::Encrypted, Keeping::Always)).await.map(drop)
+}
+
 impl World {
-    pub fn root(&self) -> Option<Root> {
-        self.recovery.as_ref().map(Root::of)
+    pub fn root(&self) -> Root {
+        Root::of(&self.recovery)
     }
 
-    /// Returns whether a new room that is not private gets the root as a second admin.
-    pub fn has_spare_admin(&self, protection: Protection) -> bool {
-        self.setting.root == Rooting::SpareAdmin && protection != Protection::ForwardSecret
+    /// Returns the stranger's identity, and draws it at its first use. Its credentials have no root.
+    fn stranger(&mut self) -> Identity {
+        let draw = || {
+            let handle = STRANGER.parse().expect("a handle");
+            let identity = Identity::generate(handle, DeviceKind::Person, 1, |bytes| self.random.fill(bytes));
+            self.site.witness.lock().meet(&identity);
+            identity
+        };
+        self.stranger.get_or_insert_with(draw).clone()
     }
 
-    /// The identity of a person who takes no steps.
-    pub fn bystander(&mut self, name: &str) -> Identity {
-        let handle = name.parse().expect("a handle");
-        let identity = Identity::generate(handle, DeviceKind::Person, 1, |bytes| self.random.fill(bytes));
-        self.site.witness.lock().meet(&identity);
-        identity
-    }
-
-    /// Does what `trust init` does, for the first time or again. The admin confirms only true keys.
-    pub async fn certify(&mut self) -> Checked<bool> {
-        let Some(recovery) = &self.recovery else { return Ok(false) };
-        let admin = self.bus(User::Ada);
-        let client = admin.client();
+    /// Creates the root with a program of the admin, unless the cluster has it.
+    pub async fn create_root(&self, admin: &Bus) -> Checked {
         self.ask(User::Ada, Wish::Promote(RECOVERY));
         self.ask(User::Ada, Wish::Promote(User::Ada.name()));
-        let is_spare_admin = self.setting.root == Rooting::SpareAdmin;
-        self.site.insist(async || client.create_root(recovery, is_spare_admin, None).await).await?;
+        Ok(self.site.insist(async || root::create(admin.client(), &self.recovery).await).await?)
+    }
 
-        let missing = self.site.insist(async || client.list_uncertified().await).await?;
-        ensure!(Counts, missing.is_empty() || self.model.rooms.is_empty(), "a change has not certified {missing:?}");
-        for (user, identity) in
-            self.identities.iter().filter(|(user, _)| missing.iter().any(|it| it.user == user.name()))
-        {
-            let key_fingerprint = sha256(identity.user_key.as_bytes()).to_vec().into();
-            let certificate = UserCertificate { user: user.name().into(), key_fingerprint, ..Default::default() };
-            self.ask(User::Ada, Wish::Certify(user.name()));
-            self.site.insist(async || client.certify(certificate.clone()).await).await?;
-        }
+    /// Repeats what `trust init` does, which must find nothing to complete.
+    pub async fn certify(&mut self) -> Checked<bool> {
+        let admin = self.bus(User::Ada);
+        self.create_root(&admin).await?;
+        let missing = self.site.insist(async || admin.client().list_uncertified().await).await?;
+        ensure!(Counts, missing.is_empty(), "a change has not certified {missing:?}");
 
         for place in self.model.places() {
             self.ask(User::Ada, Wish::AddSpareAdmin(place.name().into()));
@@ -106,8 +100,7 @@ impl World {
     /// Has a stranger create a room and add a user. Returns the stranger's program.
     async fn lure(&mut self, user: User, subject: &Subject, protection: Protection) -> Checked<Bus> {
         self.site.heal().await?;
-        let identity = self.stranger.clone().unwrap_or_else(|| self.bystander(STRANGER));
-        self.stranger = Some(identity.clone());
+        let identity = self.stranger();
         let admin = self.bus(User::Ada);
         self.ask(User::Ada, Wish::Certify(STRANGER));
         self.site.insist(async || admin.client().add_user(&identity.public_card(), UserRole::Member).await).await?;
@@ -123,11 +116,9 @@ impl World {
         Ok(stranger)
     }
 
-    /// A new container of a user who is a service with a root.
-    fn fresh_service(&self, user: User) -> Option<Bus> {
-        let program = &self.programs[&user];
-        let is_protected = self.is_active(user) && program.sender.verifies_creators();
-        is_protected.then(|| self.site.container(user.name(), program.bus.identity().clone()))
+    /// A new container of a user.
+    fn fresh_program(&self, user: User) -> Bus {
+        self.site.container(user.name(), self.bus(user).identity().clone())
     }
 
     async fn check_refuses(&self, service: &Bus, subject: &Subject) -> Checked {
@@ -142,7 +133,11 @@ impl World {
     pub async fn squat(&mut self, user: User, place: Place, protection: Protection) -> Checked<bool> {
         let is_free = !self.model.rooms.contains_key(&place) && !self.model.forbids_plaintext;
         let is_free = is_free && !self.model.quotas.contains_key(&place);
-        let Some(service) = self.fresh_service(user).filter(|_| is_free) else { return Ok(false) };
+        // A person's tasks would deliver the message, because the stranger is certified.
+        if !is_free || !self.is_active(user) || !self.programs[&user].sender.is_service {
+            return Ok(false);
+        }
+        let service = self.fresh_program(user);
         let subject = place.subject();
         let stranger = self.lure(user, &subject, protection).await?;
         self.check_refuses(&service, &subject).await?;
@@ -160,30 +155,52 @@ impl World {
         Ok(said.map(|()| true)?)
     }
 
-    /// Checks that a running service accepts a stranger's room as soon as the admin has certified it, and the next room
+    /// Checks that a running program adopts a stranger's room as soon as the admin has certified it, and the next room
     /// of that subject only once the admin has entitled its creator.
     pub async fn entitle(&mut self, user: User) -> Checked<bool> {
-        let Some(service) = self.fresh_service(user) else { return Ok(false) };
-        let subject = self.new_subject();
-        let stranger = self.lure(user, &subject, Protection::Encrypted).await?;
-        self.check_refuses(&service, &subject).await?;
-
+        if !self.is_active(user) {
+            return Ok(false);
+        }
         let admin = self.bus(User::Ada);
+        let subject = self.new_subject();
+        self.ask(user, Wish::Create(subject.to_string(), settings(Protection::Encrypted, Keeping::Always)));
+
+        let program = self.fresh_program(user);
+        let stranger = self.lure(user, &subject, Protection::Encrypted).await?;
+        self.check_not_adopted(user, &program, &subject).await?;
         self.ask(User::Ada, Wish::CertifyRoom(subject.to_string()));
         let creation = self.site.insist(async || admin.client().creation_of(&subject).await).await?;
         self.site.insist(async || admin.client().certify_room(&creation).await).await?;
-        self.site.insist(async || say(&service, &subject).await).await?;
+        self.check_adopted(&program, &subject).await?;
         self.site.insist(async || stranger.remove_room(subject.as_str()).await).await?;
 
-        let service = self.site.container(user.name(), service.identity().clone());
+        let program = self.fresh_program(user);
         let stranger = self.lure(user, &subject, Protection::Encrypted).await?;
-        self.check_refuses(&service, &subject).await?;
-        let creator = Principal::User(stranger.identity().handle.clone());
-        let filter = subject.as_str().parse().expect("a filter");
+        self.check_not_adopted(user, &program, &subject).await?;
         self.ask(User::Ada, Wish::Entitle(STRANGER, subject.to_string()));
-        self.site.insist(async || admin.client().add_grant(&creator, &filter, &[Right::Create]).await).await?;
-        self.site.insist(async || say(&service, &subject).await).await?;
+        let creator = &stranger.identity().handle;
+        self.site.insist(async || root::entitle(admin.client(), creator, subject.as_str()).await).await?;
+        self.check_adopted(&program, &subject).await?;
         self.site.insist(async || stranger.remove_room(subject.as_str()).await).await?;
         Ok(true)
+    }
+
+    /// Checks the room of a certified creator who is not entitled: only a person may use it, and `ensure_room` refuses
+    /// it even after that.
+    async fn check_not_adopted(&self, user: User, program: &Bus, subject: &Subject) -> Checked {
+        if self.programs[&user].sender.is_service {
+            self.check_refuses(program, subject).await?;
+        } else {
+            self.site.insist(async || say(program, subject).await).await?;
+        }
+        let ensured = self.site.insist(async || ensure_room(program, subject).await).await;
+        let is_refused = ensured.as_ref().is_err_and(|error| error.has(Reason::NotCertified));
+        ensure!(Access, is_refused || self.is_deceived, "ensuring a stranger's room gives {ensured:?}");
+        Ok(())
+    }
+
+    async fn check_adopted(&self, program: &Bus, subject: &Subject) -> Checked {
+        self.site.insist(async || ensure_room(program, subject).await).await?;
+        Ok(self.site.insist(async || say(program, subject).await).await?)
     }
 }

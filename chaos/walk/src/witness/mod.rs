@@ -46,6 +46,7 @@ pub struct Sender {
     pub user: &'static str,
     /// The number of its key store. The programs of a device with a disk share one.
     pub store: u64,
+    /// Its root came from its credentials or from honest nodes. Lying nodes can hide the root from any other program.
     pub has_root: bool,
     pub is_service: bool,
 }
@@ -127,6 +128,7 @@ struct Member {
 /// The facts that a key store or its trust file has pinned, so that a node cannot hide them.
 #[derive(Default)]
 struct Pins {
+    has_root: bool,
     encrypted_rooms: BTreeSet<Bytes>,
     ended_memberships: BTreeSet<Hash>,
     compared_users: BTreeSet<&'static str>,
@@ -144,7 +146,6 @@ pub struct Witness {
     pub wishes: Vec<(&'static str, Wish)>,
     /// The subject that each message was written for.
     pub addressed: BTreeMap<Number, Place>,
-    pub has_spare_admin: bool,
     pub was_restored: bool,
     /// The messages that were sent in a run.
     pub in_runs: BTreeSet<Number>,
@@ -200,6 +201,11 @@ impl Witness {
         self.holders.insert(Bytes::copy_from_slice(key.to_montgomery().as_bytes()), self.invitation.clone());
     }
 
+    /// Records that a program has got the root while the nodes were honest, and must keep it.
+    pub fn note_root(&mut self, sender: Sender) {
+        self.pins_of(sender).has_root = true;
+    }
+
     pub fn note_compared(&mut self, sender: Sender, user: &'static str) {
         self.pins_of(sender).compared_users.insert(user);
     }
@@ -244,6 +250,7 @@ impl Witness {
     /// Judges a request that is sent at `wall_ms` by its sender's clock, and keeps the first broken rule.
     pub fn hear(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes, wall_ms: u64) {
         self.wall_ms = wall_ms;
+        let sender = Sender { has_root: sender.has_root || self.pins_of(sender).has_root, ..sender };
         if self.broken.is_none()
             && !self.is_absent
             && let Err(Broken { rule, what }) = self.judge(sender, rpc, request)

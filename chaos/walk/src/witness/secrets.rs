@@ -22,8 +22,8 @@ fn number_in(headers: &[Header]) -> Option<Number> {
 }
 
 impl Sender {
-    /// Returns whether the program is protected at its first use of a room too.
-    pub fn verifies_creators(self) -> bool {
+    /// Returns whether the program uses only the rooms of entitled creators, whatever the nodes say.
+    fn needs_entitled_creators(self) -> bool {
         self.has_root && self.is_service
     }
 }
@@ -102,7 +102,7 @@ impl Witness {
 
         let found = room.map_or("an unknown room", |room| &room.subject);
         ensure!(Secret, !is_sealed, "has sealed content of {subject} for the readers of {found}");
-        let knows_better = sender.verifies_creators() || self.pins_encryption(sender, &subject);
+        let knows_better = sender.has_root || self.pins_encryption(sender, &subject);
         ensure!(Secret, !knows_better, "has sent plaintext of {subject} to {found}, which is not its plaintext room");
         self.pins_of(sender).mistaken_subjects.insert(subject);
         Ok(())
@@ -130,7 +130,7 @@ impl Witness {
     fn check_creator(&self, sender: Sender, room: &Room) -> Checked {
         let Room { subject, creator, .. } = room;
         let is_entitled = self.is_entitled(room) || creator == sender.user;
-        ensure!(Secret, is_entitled || !sender.verifies_creators(), "uses the room {subject} of {creator}");
+        ensure!(Secret, is_entitled || !sender.needs_entitled_creators(), "uses the room {subject} of {creator}");
         Ok(())
     }
 

@@ -106,7 +106,7 @@ impl Witness {
         });
         ensure!(Asked, is_asked, "has signed {event:?} for {:?}", self.wishes);
 
-        let is_shared = asked.is_some_and(|settings| !settings.private && settings.keyrings != Some(false));
+        let has_spare_admin = asked.is_some_and(|settings| !settings.private && settings.keyrings != Some(false));
         let room = Room {
             subject: event.subject.clone(),
             creator: event.subject_user.clone(),
@@ -115,7 +115,7 @@ impl Witness {
             is_certified: false,
             created_ms: event.created_ms,
             order: self.rooms.len(),
-            has_spare_admin: self.has_spare_admin && sender.has_root && is_shared,
+            has_spare_admin,
             invitations: BTreeSet::new(),
             successions: BTreeSet::new(),
         };
@@ -131,7 +131,7 @@ impl Witness {
         let change = format!("{:?} of {user:?} as {:?} with {:?}", event.op(), event.role(), event.policy);
         ensure!(Asked, is_asked, "has signed {change} in {subject} for {:?}", self.wishes);
 
-        // Without a root, an admin who has not compared the key can be handed a false one.
+        // Nodes that hide the root can hand a false key to an admin who has not compared the true one.
         let knows_key = sender.has_root || self.pins_of(sender).compared_users.contains(user);
         let is_true_key = self.is_key_of(user, &event.subject_key_fingerprint);
         ensure!(Asked, event.op() != RosterOp::Add || is_true_key || !knows_key, "has signed a false key of {user}");
@@ -167,7 +167,7 @@ impl Witness {
             false => self.is_key_of(user, key_fingerprint),
         };
         let has_rights = (may_be_admin || !certificate.is_admin)
-            && (self.has_spare_admin || !certificate.is_spare_admin)
+            && (user == RECOVERY || !certificate.is_spare_admin)
             && certificate.creates.iter().all(|filter| filters.contains(&filter));
         let is_right = is_asked && is_true_key && has_rights && certificate.root == self.newest_key(RECOVERY);
         ensure!(Asked, is_right, "has signed {certificate:?} for {:?}", self.wishes);
@@ -222,9 +222,8 @@ impl Witness {
 
     fn judge_invitation(&mut self, sender: Sender, invitation: &Invitation) -> Checked {
         let is_asked = hash(&invitation.invitation_key) == self.invitation && invitation.rooms.len() == 1;
-        let has_true_root = invitation.root.is_empty() || invitation.root == self.newest_key(RECOVERY);
-        let has_root = !invitation.root.is_empty();
-        ensure!(Asked, is_asked && has_true_root && has_root == sender.has_root, "has signed {invitation:?}");
+        let has_true_root = invitation.root == self.newest_key(RECOVERY);
+        ensure!(Asked, is_asked && has_true_root, "has signed {invitation:?}");
         self.judge_expiry(invitation.expires_ms)?;
         self.judge_document(sender, &invitation.rooms[0])
     }

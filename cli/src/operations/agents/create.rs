@@ -14,7 +14,7 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
-use crate::operations::people::{root, trust, user};
+use crate::operations::people::{trust, user};
 use crate::operations::{Context, Summary};
 use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{During, bus};
@@ -26,7 +26,7 @@ pub struct CreatedAgent {
     pub outbox: Subject,
     pub identity_file: String,
     pub trust_file: Option<String>,
-    pub root_file: Option<String>,
+    pub root_file: String,
     pub is_encrypted: bool,
     wants_plaintext: bool,
     /// The name of the spare admin (a second admin that new rooms get by default), if that user can read the agent's
@@ -47,12 +47,11 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         rooms::require_plaintext_allowed(client, name, &step).await?;
     }
     client.check_can_certify(&step).await.during(&step)?;
-    root::warn_if_missing(cx).await;
     let identity = create_or_load_identity(name, &client.identity().handle, &path)?;
     let is_new = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?.created;
     user::pin_key(cx, &identity.public_card()).await?;
     if is_new && trust_path(&path).exists() {
-        // It pins the keys of another cluster.
+        // It names another cluster.
         let earlier = trust_path(&path).with_extension("trust.earlier");
         std::fs::rename(trust_path(&path), &earlier)?;
         cx.notify(format!(
@@ -64,9 +63,9 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         // It is the root of another cluster.
         std::fs::remove_file(root_path(&path))?;
     }
-    let root = client.root().or_else(|| identity.root().filter(|_| !is_new));
-    root::save_beside(&path, root)?;
-    let agent = client.as_user(identity.with_root(root));
+    let root = client.root().await.during(&step)?;
+    root.save_beside(&path).map_err(|error| Failure::local(format!("save the root: {error}")))?;
+    let agent = client.as_user(identity.with_root(Some(root)));
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
     // The trust file is the last thing that a run writes.
     let is_complete = !is_new && trust_path(&path).exists();
@@ -92,25 +91,18 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     let trust_file = match trust_path(&path) {
         // An earlier run has written it.
         earlier if earlier.exists() => Some(earlier.display().to_string()),
-        _ => {
-            let rooms = AgentRoom::ALL.into_iter().flat_map(|place| place.of_user(name)).collect();
-            trust::write_beside(cx, &path, trust::build_for_new_user(client, agent, rooms).await)
-        }
+        _ => trust::write_beside(cx, &path, Ok(trust::for_new_user(cx))),
     };
 
-    let mut spare_admin = None;
-    if let Some(root) = root
-        && let Ok(members) = Box::pin(as_agent.members(inbox.as_str())).await
-    {
-        spare_admin = members.into_iter().find(|member| member.key_fingerprint == root.0[..]).map(|member| member.user);
-    }
+    let members = Box::pin(as_agent.members(inbox.as_str())).await.unwrap_or_default();
+    let spare_admin = members.into_iter().find(|member| member.key_fingerprint == root.0[..]).map(|member| member.user);
     Ok(CreatedAgent {
         name: name.clone(),
         inbox,
         outbox,
         identity_file: path.display().to_string(),
         trust_file,
-        root_file: root.map(|_| root_path(&path).display().to_string()),
+        root_file: root_path(&path).display().to_string(),
         is_encrypted,
         wants_plaintext: plaintext,
         spare_admin,

@@ -91,7 +91,7 @@ async fn create_or_reuse_room(
     match bus.room(subject.as_str()).await {
         Err(error) if error.code == ErrorCode::RoomNotFound => {}
         Err(error) => return Err(error).during(step),
-        Ok(_) => return verify_existing_room(bus, as_agent, subject, encrypt, step).await,
+        Ok(_) => return verify_existing_room(bus, as_agent, subject, step).await,
     }
 
     let share_history = encrypt && place == AgentRoom::Out;
@@ -103,21 +103,16 @@ async fn create_or_reuse_room(
     match bus.client().create_room_with(subject, settings).await {
         // The caller has no right in this room.
         Err(error) if error.code == ErrorCode::AlreadyExists => {
-            verify_existing_room(bus, as_agent, subject, encrypt, step).await
+            verify_existing_room(bus, as_agent, subject, step).await
         }
         made => Ok(made.during(step)?.room),
     }
 }
 
 /// Returns one of the agent's rooms that already exists, after checking who created it. Fails unless that was the
-/// caller, the agent or the agent's owner, because any other creator could read the tasks.
-async fn verify_existing_room(
-    bus: &Unibus,
-    as_agent: &Unibus,
-    subject: &Subject,
-    encrypt: bool,
-    step: &str,
-) -> Result<Room> {
+/// caller, the agent or the agent's owner, because any other creator could read the tasks. The agent itself must
+/// accept that creator too.
+async fn verify_existing_room(bus: &Unibus, as_agent: &Unibus, subject: &Subject, step: &str) -> Result<Room> {
     let mut found = look_up_room_with_creation(bus.client(), subject, step).await?;
     if found.is_none() {
         // The owner's rooms may be hidden from another admin, who then has no role in them.
@@ -127,15 +122,13 @@ async fn verify_existing_room(
     }
 
     let agent = as_agent.identity();
-    let entitled = [Some(&bus.identity().handle), Some(&agent.handle), agent.owner.as_ref()];
+    let expected = [Some(&bus.identity().handle), Some(&agent.handle), agent.owner.as_ref()];
     let creator = match found {
-        Some((room, creation)) if entitled.contains(&Some(&creation.creator)) => {
-            // A caller who asks for plaintext trusts the nodes with the tasks, and so with the creator's name.
-            let trusts_nodes = !encrypt && !creation.policy.encrypt;
-            if trusts_nodes || is_signed_by_creator(bus, as_agent, &creation).await.during(step)? {
+        Some((room, creation)) if expected.contains(&Some(&creation.creator)) => {
+            if creation.may_be_adopted_by(agent) {
                 return Ok(Room { policy: Some(creation.policy), ..room });
             }
-            format!("an unknown key under the name {}", creation.creator)
+            format!("a key of {} without the right to it", creation.creator)
         }
         Some((_, creation)) => creation.creator.to_string(),
         None => "another user".into(),
@@ -149,29 +142,6 @@ async fn verify_existing_room(
          if they refuse, run `unibusctl user revoke USER` and then that removal with --force. \
          `unibusctl room info {subject}` describes the room"
     )))
-}
-
-/// Returns whether a room's creation record was signed with a current or former key of the user that it names as
-/// creator. The key is taken from the nodes unverified only if there is no root of trust, and neither the caller nor
-/// the agent has seen that user's key before.
-async fn is_signed_by_creator(
-    bus: &Unibus,
-    as_agent: &Unibus,
-    creation: &RoomCreation,
-) -> std::result::Result<bool, Error> {
-    let RoomCreation { creator, fingerprint, .. } = creation;
-    let mut keys = Vec::new();
-    for side in [bus, as_agent] {
-        let identity = side.identity();
-        keys.extend((identity.handle == *creator).then(|| sha256(identity.user_key.as_bytes())));
-        keys.extend(side.keys().known(creator).await?.map(|known| known.fingerprint));
-    }
-
-    let client = bus.client();
-    if keys.is_empty() && client.root().is_none() {
-        keys.push(sha256(&client.user(creator).await?.user_key));
-    }
-    Ok(keys.contains(fingerprint) || client.certified(creator, *fingerprint).await?.is_some())
 }
 
 /// Returns a room together with the record of its creation, or `None` if the user may not see both.
@@ -238,7 +208,8 @@ async fn share_announcements(cx: &Context, bus: &Unibus, agent: &Handle, step: &
             let mut users = bus.client().list_users().await.during(step)?;
             users.retain(|user| user.status() == UserStatus::Active);
             // The root reads a room only as its spare admin.
-            users.retain(|user| bus.client().root().is_none_or(|root| root.0 != sha256(&user.user_key)));
+            let root = bus.client().root().await.during(step)?;
+            users.retain(|user| root.0 != sha256(&user.user_key));
             warn_of_new_keys(cx, &subject, &members, &users);
             readers = users.into_iter().map(|user| user.handle).collect();
         }

@@ -3,6 +3,7 @@
 
 mod apply;
 mod check;
+mod creators;
 mod file;
 mod filters;
 mod harm;
@@ -24,8 +25,9 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::count;
 use crate::base::summary::Remark;
 use crate::base::warning::WarningCode;
-use crate::operations::people::root::former_root_warning;
+use crate::operations::people::root::{former_root_warning, warn_if_replaced};
 use crate::operations::{Context, Summary};
+use crate::session::During;
 use file::Org;
 use plan::Plan;
 use rehearsal::DryRun;
@@ -60,7 +62,7 @@ impl Exported {
 /// Reads the cluster's users, grants, quotas, rooms and consumers in the form of an organisation file.
 pub async fn export(cx: &Context, ExportOptions { all_settings, with_bodies }: ExportOptions) -> Result<Exported> {
     let (mut org, _) = read::read_present_state(cx, None).await?;
-    root::warn_of_uncertified(cx).await;
+    warn_if_replaced(cx).await;
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
         filters::omit_inherited_consumers(&mut org);
@@ -146,14 +148,15 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
             cx.warn(warning);
         }
     }
-    let needless = ignored::list_needless_fields(&wanted, &present, client.root());
-    let unmet = ignored::list_unmet_fields(&written, &present, client.root());
+    let trusted_root = client.find_root().await.during("look up the root")?;
+    let needless = ignored::list_needless_fields(&wanted, &present, trusted_root);
+    let unmet = ignored::list_unmet_fields(&written, &present, trusted_root);
     let me = client.identity().handle.as_str();
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
     plan.notes.extend(needless.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
     plan.unresolved.extend(unmet.into_iter().chain(contradictions));
-    root::block_root_removals(client, &mut plan).await?;
+    Box::pin(creators::refuse_unentitled_rooms(client, &present, &wanted, &mut plan)).await?;
     let access_changes = Box::pin(harm::review_room_updates(client, &mut plan, &input.remove)).await?;
     let id = origins.id_of(&plan.changes, &present, client.cluster_id());
     if let Some(expected) = input.plan.as_ref().filter(|expected| **expected != id) {
@@ -198,10 +201,6 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         on_change(&change.to_string())?;
         done.push(change.to_string());
     }
-    if !input.dry_run {
-        Box::pin(root::add_missing_spare_admins(cx, &present, &wanted)).await?;
-    }
-    root::warn_of_uncertified(cx).await;
     Ok(Applied { done, plan, id, dry_run: input.dry_run })
 }
 

@@ -20,7 +20,7 @@ use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::{During, sealer};
 
 /// Maximum number of rooms that are read concurrently.
-const CONCURRENT_ROOM_READS: usize = 16;
+pub const CONCURRENT_ROOM_READS: usize = 16;
 
 /// Reads the cluster's users, grants, consumers and rooms. If the `wanted` state from a file is given, a room's members
 /// and consumers are read only if they are needed to compare the room with that file.
@@ -167,7 +167,8 @@ async fn read_verified_room(client: &Client, subject: &Subject) -> Result<Room> 
     let mut found = Room::of(&room);
     found.members = Some(members.iter().map(|member| (member.user.clone(), member.role().into())).collect());
 
-    let has_root = client.root().is_some_and(|root| members.iter().any(|it| it.key_fingerprint[..] == root.0));
+    let root = client.find_root().await.during(&step)?;
+    let has_root = root.is_some_and(|root| members.iter().any(|it| it.key_fingerprint[..] == root.0));
     if !has_root && found.settings().takes_spare_admin(subject) {
         let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))?;
         found.private = client.room_creation(subject, id).await.during(step)?.is_private;

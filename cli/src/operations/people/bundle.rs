@@ -1,4 +1,4 @@
-//! Builds and renews credential bundles, by adding node addresses, certificates and pins to an identity.
+//! Builds and renews credential bundles, by adding node addresses, certificate authorities and the root to an identity.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -74,14 +74,12 @@ pub fn keeper(caller: &Client, keeper: &CredentialBundle) -> Result<Keeper> {
     Ok(Keeper::new(Unibus::from_client(client_of(caller, &keeper.identity)).keys_in_memory())?)
 }
 
-/// Returns a [`Unibus`] that signs in with a service's credentials `bundle`, and trusts the rooms and user keys that
-/// they record.
+/// Returns a [`Unibus`] that signs in with a service's credentials `bundle`, and obeys their trust file.
 pub fn bus_of(caller: &Client, bundle: &CredentialBundle) -> Result<Unibus> {
     Ok(Unibus::from_client(client_of(caller, &bundle.identity)).keys_in_memory().trusting(trust_of(bundle)?))
 }
 
-/// Parses the trusted rooms and user keys that a service's credentials contain. The result is empty if they contain
-/// none.
+/// Parses the trust file in a service's credentials. The result is empty if they have none.
 pub fn trust_of(bundle: &CredentialBundle) -> Result<Trust> {
     Ok(bundle.trust.as_deref().map(Trust::parse).transpose()?.unwrap_or_default())
 }
@@ -111,35 +109,36 @@ pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<Stri
 }
 
 /// Builds credentials for `identity` with the caller's node addresses, certificate authorities, root of trust and known
-/// ends of keys. They have no trust file yet, and so no record (pins) of known rooms and user keys.
-pub async fn build_without_pins(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
+/// ends of keys. They have no trust file yet, and so count as [unfinished](is_unfinished).
+pub async fn build_unfinished(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = collect_node_addresses(cx, "list the nodes").await?;
-    let root = client.root().or(identity.root());
+    let root = client.find_root().await.during("look up the root")?.or(identity.root());
     let ended = sealer(client.clone())?.ended_keys().await.during("list the keys that have ended")?;
     Ok(CredentialBundle::new(identity.with_root(root).with_ended_keys(&ended), credentials.ca().into(), nodes))
 }
 
 /// Builds credentials for `identity` with the current node addresses, certificate authorities and root of trust. They
-/// include the trusted rooms and user keys of `earlier`, brought up to date.
+/// get the [renewed](trust::renew) content of the `earlier` trust files.
 /// If the root is a new one, it takes the earlier root's place in the rooms that the service administers.
-pub async fn renewed(cx: &Context, identity: Identity, mut earlier: Trust) -> Result<CredentialBundle> {
+pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> Result<CredentialBundle> {
     let earlier_root = identity.root();
-    let mut bundle = build_without_pins(cx, identity).await?;
+    let mut bundle = build_unfinished(cx, identity).await?;
     let name = &bundle.identity.handle;
     let service = client_of(&cx.client, &bundle.identity);
     service.who_am_i().await.during(format!("sign in as {name}"))?;
-    // The service's own devices are all that a rotation changes, and a restore may have lost that.
-    if service.has_restore_notice().await.during("look for restores")? {
-        earlier.forget_device_list(name);
-    }
+    let trust = Box::pin(trust::renew(cx, &service, earlier)).await?;
+
     // The caller may be the one who still has the replaced root.
-    let earlier_root = match earlier_root.filter(|earlier| Some(*earlier) != service.root()) {
+    let earlier_root = match earlier_root.filter(|earlier| Some(*earlier) != bundle.identity.root()) {
         Some(earlier) if service.root_certificate().await.is_ok() => Some(earlier),
         _ => None,
     };
-    let bus = Unibus::from_client(service.clone()).keys_in_memory().trusting(earlier.clone());
-    for room in Box::pin(root::remove_replaced_root(cx, &bus, earlier_root)).await?.rooms {
+    let bus_trusting = |trust| Unibus::from_client(service.clone()).keys_in_memory().trusting(trust);
+    let bus = bus_trusting(trust.clone());
+    // The earlier root must also leave the rooms that the new one has not certified.
+    let remover = bus_trusting(trust.clone().accepting_any_creator());
+    for room in Box::pin(root::remove_replaced_root(cx, &remover, earlier_root)).await?.rooms {
         let added = Box::pin(bus.add_spare_admin(room.as_str())).await;
         if let Err(error) = added.and_then(|added| added.map_or(Ok(()), |added| added.history.map(drop))) {
             cx.warn(WarningCode::StepFailed.with(format!(
@@ -149,15 +148,6 @@ pub async fn renewed(cx: &Context, identity: Identity, mut earlier: Trust) -> Re
             )));
         }
     }
-    let trust = Box::pin(trust::build_renewed(&cx.client, service, earlier)).await.map_err(|failure| {
-        if failure.code != ErrorCode::Corrupt.as_str() {
-            return failure;
-        }
-        failure.remedy(
-            "if the change is genuine, delete a bundle that has ended, and run `unibusctl service refresh \
-             --forget-pins FILE...` on the keeper and any other bundle; then repeat a rotation that has stopped here",
-        )
-    })?;
     bundle.trust = Some(trust.to_text());
     Ok(bundle)
 }
@@ -167,18 +157,11 @@ pub async fn renewed(cx: &Context, identity: Identity, mut earlier: Trust) -> Re
 pub async fn warn_of_refusals(cx: &Context, bundle: &CredentialBundle, rooms: &[Subject]) {
     let Ok(bus) = bus_of(&cx.client, bundle) else { return };
     for subject in rooms {
-        match bus.keys().resolve(subject).await {
-            Err(error) if error.code == ErrorCode::Corrupt => cx.warn(WarningCode::RoomRefused.with(format!(
-                "the service will refuse room {subject}, which contradicts the trust file in its bundle. If the room \
-                 was created again on purpose, run: unibusctl service refresh --forget-pins FILE"
-            ))),
-            Err(error) if error.code == ErrorCode::Forbidden && bundle.identity.root().is_some() => {
-                cx.warn(
-                    WarningCode::RoomRefused
-                        .with(format!("{} will refuse room {subject}: {}", bundle.identity.handle, error.message)),
-                );
-            }
-            _ => {}
+        if let Err(error) = bus.keys().resolve(subject).await
+            && matches!(error.code, ErrorCode::Corrupt | ErrorCode::Forbidden)
+        {
+            let service = &bundle.identity.handle;
+            cx.warn(WarningCode::RoomRefused.with(format!("{service} will refuse room {subject}: {}", error.message)));
         }
     }
 }

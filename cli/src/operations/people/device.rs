@@ -19,10 +19,11 @@ pub async fn look_up<'a>(client: &Client, user: &'a Handle) -> Result<(Vec<Devic
     let step = format!("list the devices of {user}");
     let sealer = sealer(client.clone())?;
     let known = sealer.known(user).await.during(&step)?;
-    let replaced = sealer.replaced_key(user).await.during(&step)?;
+    let has_root = client.find_root().await.during(&step)?.is_some();
+    let replaced = if has_root { sealer.replaced_key(user).await.during(&step)? } else { None };
     let (found, fingerprint) = devices(client, user, &step).await?;
     let is_own = *user == client.identity().handle;
-    let is_certified = client.certified(user, fingerprint).await.during(&step)?.is_some();
+    let is_certified = has_root && client.certified(user, fingerprint).await.during(&step)?.is_some();
     Ok((found, KeyTrust { user, fingerprint, is_own, is_certified, known, replaced }))
 }
 
@@ -225,10 +226,12 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Disabl
     let confirmation = &device.to_string()[..4];
     cx.confirm(&format!("device {device} will never sign in again"), confirmation)?;
     let ended = bus(client.clone())?.client().end_device(device, reason).await;
-    let missing = ended.during(format!("{step} device {device}"))?.missing;
-    if reason == DeviceEnd::Revoked {
+    // The device is disabled even if the key store could not save that.
+    let is_disabled = ended.as_ref().err().is_none_or(|error| error.key_store_file().is_some());
+    if is_disabled && reason == DeviceEnd::Revoked {
         Aftermath::new(cx, &identity.handle, Ending::Devices(vec![device]))?.confirmed_by(confirmation).run().await;
     }
+    let missing = ended.during(format!("{step} device {device}"))?.missing;
     Ok(DisabledDevice { device, state: format!("{step}d"), missing })
 }
 

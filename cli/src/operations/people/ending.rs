@@ -19,6 +19,17 @@ use crate::session::{During, bus};
 /// Maximum number of lines of one list. `trust show` has all of them.
 const LISTED_MAX: usize = 20;
 
+/// The way in which the users and rooms that depend on an ended key are vouched for.
+#[derive(Clone, Copy)]
+pub enum Consent {
+    /// Only a person who has seen them can agree.
+    InPerson,
+    /// The command itself says that they are genuine, so `--yes` agrees too.
+    Assumable,
+    /// The caller has just vouched for all users and rooms.
+    Given,
+}
+
 /// The aftermath of one command that has ended something of a user.
 pub struct Aftermath<'a> {
     cx: &'a Context,
@@ -28,8 +39,7 @@ pub struct Aftermath<'a> {
     confirmation: String,
     /// The caller's bus, and further ones whose rooms are examined and repaired too.
     buses: Vec<Unibus>,
-    /// True if the command itself says that what the ended keys have signed is genuine, so that `--yes` may confirm it.
-    is_genuine: bool,
+    consent: Consent,
 }
 
 impl<'a> Aftermath<'a> {
@@ -40,7 +50,7 @@ impl<'a> Aftermath<'a> {
 
     /// Like [`new`](Self::new), for a `caller` whose bus has another root than the credentials.
     pub fn on(caller: Unibus, cx: &'a Context, user: &'a Handle, ending: Ending) -> Self {
-        Self { cx, user, ending, confirmation: user.to_string(), buses: vec![caller], is_genuine: false }
+        Self { cx, user, ending, confirmation: user.to_string(), buses: vec![caller], consent: Consent::InPerson }
     }
 
     /// Also examines and repairs the rooms of another identity, such as a service's keeper.
@@ -54,9 +64,9 @@ impl<'a> Aftermath<'a> {
         Self { confirmation: confirmation.into(), ..self }
     }
 
-    /// Lets `--yes` confirm new certificates if `is_genuine`. By default, only a person who has seen them can.
-    pub fn genuine_if(self, is_genuine: bool) -> Self {
-        Self { is_genuine, ..self }
+    /// Sets how new certificates are agreed to, which is in person by default.
+    pub fn with_consent(self, consent: Consent) -> Self {
+        Self { consent, ..self }
     }
 
     /// Runs all steps: records revoked devices in rosters, names what the ended keys hold or have signed, and signs
@@ -87,6 +97,13 @@ impl<'a> Aftermath<'a> {
         if !has_asked.load(Ordering::Relaxed) {
             self.show_findings(&report);
         }
+        let has_lost_access = !only_signs || !report.plan.ends.is_empty();
+        if result.is_ok()
+            && has_lost_access
+            && let Err(error) = Box::pin(caller.keys().save_ends()).await
+        {
+            self.cx.warn_of_undone(WarningCode::NotSaved.with(error.message));
+        }
         match result {
             Err(error) => self.warn_of_undone(&error.message),
             Ok(()) if report.plan.ends.is_empty() => {}
@@ -99,20 +116,15 @@ impl<'a> Aftermath<'a> {
 
     /// Warns that the steps are still to do, because the cluster cannot answer them now.
     pub fn postpone(&self) {
-        if self.buses[0].client().root().is_some() {
-            self.warn_of_undone("a shard has not answered");
-        }
+        self.warn_of_undone("a shard has not answered");
     }
 
     fn warn_of_undone(&self, why: &str) {
         let user = self.user;
-        let next = match self.buses[0].client().root() {
-            Some(_) => format!(
-                "an admin whom {user} has not certified, or the root with UNIBUS_CREDENTIALS_FILE=recovery.credentials, \
-                 runs: unibusctl trust init --user {user}"
-            ),
-            None => format!("unibusctl trust show --user {user}"),
-        };
+        let next = format!(
+            "an admin whom {user} has not certified, or the root with UNIBUS_CREDENTIALS_FILE=recovery.credentials, \
+             runs: unibusctl trust init --user {user}"
+        );
         self.cx.warn_of_undone(
             WarningCode::KeyNotEnded
                 .with(format!("so far only the nodes enforce what {user} has lost: {why}\nleft to do: {next}")),
@@ -158,9 +170,10 @@ impl<'a> Aftermath<'a> {
              added one, decline, and first revoke or remove it",
             self.user
         );
-        match self.is_genuine {
-            true => self.cx.confirm_loss(&consequence, &self.confirmation).is_ok(),
-            false => self.cx.is_vouched_for(&consequence, &self.confirmation),
+        match self.consent {
+            Consent::InPerson => self.cx.is_vouched_for(&consequence, &self.confirmation),
+            Consent::Assumable => self.cx.confirm_loss(&consequence, &self.confirmation).is_ok(),
+            Consent::Given => true,
         }
     }
 }

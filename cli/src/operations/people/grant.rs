@@ -9,9 +9,8 @@ use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{CheckAccessResponse, Grant, PrincipalGrants, Right, Room, UserRole};
 
 use super::ending::Aftermath;
-use super::{root, with_confirmation_status};
+use super::with_confirmation_status;
 use crate::base::exit::Result;
-use crate::base::warning::WarningCode;
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
@@ -89,14 +88,8 @@ pub async fn add(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
     let GrantChange { principal, rights, filter } = &change;
     let step = format!("grant {filter} to {principal}");
     let answer = cx.client.add_grant(principal, filter, &change.rights()).await.during(step)?;
-    if rights.contains(&RightArg::Create) {
-        root::warn_if_missing(cx).await;
-        if cx.client.root().is_some() && matches!(principal, Principal::Role(_)) {
-            cx.warn(
-                WarningCode::UserUncertified
-                    .with("services accept the rooms only of admins, and of users who have this grant by name"),
-            );
-        }
+    if rights.contains(&RightArg::Create) && matches!(principal, Principal::Role(_)) {
+        cx.hint("note: services accept the rooms only of admins, and of users who have this grant by name");
     }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }

@@ -8,9 +8,8 @@ use unibus_host::files::InvitationToken;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::{Invitation, RoomInvitation, StoredInvitation};
-use zeroize::Zeroizing;
 
-use super::{Membership, bundle, root};
+use super::{Membership, bundle};
 use crate::base::exit::Result;
 use crate::base::random::fill;
 use crate::base::time::rfc3339;
@@ -19,9 +18,6 @@ use crate::session::{During, sealer};
 
 /// The default lifetime of an invitation token.
 pub const EXPIRES_DEFAULT: &str = "24h";
-
-/// The end of a token whose inviter refuses the rooms of uncertified creators, which the invited user then does too.
-pub const CERTIFIED_ONLY_SUFFIX: &str = "certified-only.";
 
 /// The terms of a new invitation.
 pub struct NewInvitation {
@@ -39,21 +35,14 @@ pub struct IssuedInvitation {
     pub token: InvitationToken,
     /// The time at which the token expires, in milliseconds since the Unix epoch.
     pub expires_ms: u64,
-    is_certified_only: bool,
 }
 
 impl IssuedInvitation {
-    /// Returns the secret token as the invited user gets it.
-    pub fn text(&self) -> Zeroizing<String> {
-        let suffix = if self.is_certified_only { CERTIFIED_ONLY_SUFFIX } else { "" };
-        Zeroizing::new([&self.token.to_text(), suffix].concat())
-    }
-
     /// Summarises the invitation for the user. The summary contains the secret token.
     pub fn summary(&self) -> Summary {
         let handle = &self.token.user;
         let expires = rfc3339(self.expires_ms);
-        Summary::line(self.text().as_str()).hint(format!(
+        Summary::line(self.token.to_text().as_str()).hint(format!(
             "this token works once, until {expires}; whoever has it can become {handle}, so send it privately\nnext: \
              {handle} runs `unibusctl join` and pastes it"
         ))
@@ -78,8 +67,7 @@ pub async fn invite(cx: &Context, input: NewInvitation) -> Result<IssuedInvitati
         failure
     })?;
 
-    root::warn_if_missing(cx).await;
-    Ok(IssuedInvitation { token, expires_ms, is_certified_only: client.identity().refuses_uncertified() })
+    Ok(IssuedInvitation { token, expires_ms })
 }
 
 /// Withdraws the invitation for `handle`, so that its token no longer works.

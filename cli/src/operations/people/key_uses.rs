@@ -39,8 +39,7 @@ pub async fn reading_keys(cx: &Context, subject: &Subject) -> Result<Vec<Reading
     let step = format!("find who reads {subject}");
     let sealer = sealer(cx.client.clone())?;
     let readers = Box::pin(sealer.readers(subject)).await.during(&step)?;
-    let has_root = cx.client.root().is_some();
-    let mut keys: Vec<ReadingKey> = readers.iter().flat_map(|reader| keys_of(reader, has_root)).collect();
+    let mut keys: Vec<ReadingKey> = readers.iter().flat_map(keys_of).collect();
 
     let own = readers.iter().find(|reader| reader.user == cx.client.identity().handle && reader.opening.reads());
     if let Some(own) = own
@@ -48,18 +47,18 @@ pub async fn reading_keys(cx: &Context, subject: &Subject) -> Result<Vec<Reading
     {
         let notes =
             vec![format!("its recovery key opens what your devices have added since {}", rfc3339(backup.created_ms))];
-        keys.push(ReadingKey { added_by: None, notes, ..key_of(own, "key backup".into(), false) });
+        keys.push(ReadingKey { added_by: None, notes, ..key_of(own, "key backup".into()) });
     }
     keys.sort_by_key(|key| !key.reads);
     Ok(keys)
 }
 
-fn key_of(reader: &RoomReader, kind: String, has_root: bool) -> ReadingKey {
+fn key_of(reader: &RoomReader, kind: String) -> ReadingKey {
     let is_invitation = reader.opening == Opening::Invitation;
     let mut notes = Vec::new();
     if is_invitation {
         notes.push(format!("until {}", rfc3339(reader.expires_ms)));
-    } else if has_root && reader.opening.reads() && !reader.is_certified {
+    } else if reader.opening.reads() && !reader.is_certified {
         notes.push("the key is not certified".into());
     }
     let added = reader.added.as_ref().filter(|event| event.op() == RosterOp::Add);
@@ -76,7 +75,7 @@ fn key_of(reader: &RoomReader, kind: String, has_root: bool) -> ReadingKey {
     }
 }
 
-fn keys_of(reader: &RoomReader, has_root: bool) -> Vec<ReadingKey> {
+fn keys_of(reader: &RoomReader) -> Vec<ReadingKey> {
     let without_device = match reader.opening {
         Opening::Member => "user key",
         Opening::Root => "root",
@@ -86,7 +85,7 @@ fn keys_of(reader: &RoomReader, has_root: bool) -> Vec<ReadingKey> {
         Opening::Excluded => "excluded",
     };
     if reader.devices.is_empty() {
-        return vec![key_of(reader, without_device.into(), has_root)];
+        return vec![key_of(reader, without_device.into())];
     }
 
     let describe = |(at, device): (usize, &DeviceBundle)| {
@@ -97,7 +96,7 @@ fn keys_of(reader: &RoomReader, has_root: bool) -> Vec<ReadingKey> {
             _ if is_keeper => "keeper".into(),
             _ => kind(device),
         };
-        let mut key = ReadingKey { device: Some(hex(&device.device_id)), ..key_of(reader, kind, has_root) };
+        let mut key = ReadingKey { device: Some(hex(&device.device_id)), ..key_of(reader, kind) };
         key.notes.extend((device.expires_ms != 0).then(|| format!("until {}", rfc3339(device.expires_ms))));
         key
     };

@@ -15,27 +15,17 @@ use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Context;
 use crate::session::During;
 
-/// The advice on how to add the cluster's root of trust to a user's credentials. It does not quote the root's
-/// fingerprint, because that would come from a node, which could lie.
-pub const ADOPT_ROOT_ADVICE: &str =
-    "ask an admin for the fingerprint that `unibusctl trust root` prints, and run: unibusctl trust root FINGERPRINT";
+/// The advice for a user who trusts a root that was replaced. It does not quote the new root's fingerprint, because that
+/// would come from a node, which could lie.
+pub const REPLACE_ROOT_ADVICE: &str = "ask an admin for the fingerprint that `unibusctl trust root` prints, and run: \
+                                       unibusctl trust root FINGERPRINT --replace";
 
-/// Warns if the cluster has a root of trust that is missing from the caller's credentials. Errors are ignored, because
-/// this is only advice.
-pub async fn warn_if_missing(cx: &Context) {
-    let client = &cx.client;
-    let Ok(Some(reported)) = client.cluster_root().await else { return };
-    match client.root() {
-        Some(own) if reported.fingerprint[..] == own.0 => {}
-        Some(_) => {
-            cx.warn(WarningCode::RootMismatch.with(format!(
-                "the cluster reports another root than your credentials; {ADOPT_ROOT_ADVICE} --replace"
-            )));
-        }
-        None => cx.warn(WarningCode::RootMismatch.with(format!(
-            "the cluster has a root, but your credentials lack it, so your commands neither check nor sign \
-             certificates, and add no spare admin; {ADOPT_ROOT_ADVICE}"
-        ))),
+/// Warns if the cluster has another root of trust than the caller trusts. Errors are ignored, because this is only advice.
+pub async fn warn_if_replaced(cx: &Context) {
+    let Ok(Some(own)) = cx.client.find_root().await else { return };
+    if matches!(cx.client.cluster_root().await, Ok(Some(reported)) if reported.fingerprint[..] != own.0) {
+        let message = format!("the cluster reports another root than this device trusts; {REPLACE_ROOT_ADVICE}");
+        cx.warn(WarningCode::RootMismatch.with(message));
     }
 }
 
@@ -63,7 +53,8 @@ pub struct RootRemoval {
 /// Removes the user of the `earlier` root of trust from the rooms that the user of `bus` administers.
 pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Root>) -> Result<RootRemoval> {
     let mut removal = RootRemoval::default();
-    let is_replaced = |earlier: &Root| ![bus.client().root(), Some(Root::of(bus.identity()))].contains(&Some(*earlier));
+    let current = bus.client().find_root().await.during("look up the root")?;
+    let is_replaced = |earlier: &Root| ![current, Some(Root::of(bus.identity()))].contains(&Some(*earlier));
     let Some(earlier) = earlier.filter(is_replaced) else { return Ok(removal) };
     let mut rooms = bus.client().list_rooms(None).await.during("list your rooms")?;
     rooms.retain(|room| room.own_role() == RoomRole::Admin);

@@ -13,7 +13,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{DeviceKind, Right, RoomRole, UserRole, UserStatus};
 
-use super::{Membership, bundle, device, root, trust, user};
+use super::{Membership, bundle, device, trust, user};
 use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
@@ -21,7 +21,7 @@ use crate::base::warning::WarningCode;
 use crate::operations::rooms::settings::{self, NewRoom};
 use crate::operations::rooms::{member, role_name};
 use crate::operations::{Context, Summary};
-use crate::session::{During, bus};
+use crate::session::{During, bus, sealer};
 
 /// The options for creating a service, which is the user of a program.
 pub struct NewService {
@@ -80,7 +80,6 @@ impl CreatedService<'_> {
     pub async fn warn_of_obstacles(&self, cx: &Context) {
         let rooms: Vec<_> = self.input.rooms.iter().map(|room| room.subject.clone()).collect();
         Box::pin(bundle::warn_of_refusals(cx, &self.bundle, &rooms)).await;
-        root::warn_if_missing(cx).await;
         if cx.client.node_addresses().iter().any(|address| !self.bundle.nodes.contains(address)) {
             cx.warn(
                 WarningCode::LeftOut
@@ -129,14 +128,12 @@ async fn run_creation_steps<'a>(
     if user_existed {
         refuse_other_roles(client, input, &missing).await?;
     }
+    Box::pin(certify_unentitled_rooms(cx, input, &missing, deployed.as_ref().or(earlier.as_ref()))).await?;
     for subject in missing {
         // The services of one application are deployed in any order, and each needs what the others have published.
         let room = NewRoom { share_history: true, ..NewRoom::encrypted(subject.clone()) };
         let created = Box::pin(settings::create(cx, room)).await?;
         cx.notify(format!("created the encrypted room {}", created.room.subject));
-    }
-    if earlier.as_ref().is_none_or(|bundle| bundle.trust.is_none()) {
-        confirm_unentitled_rooms(cx, input).await?;
     }
 
     // The keys are on disk before the user exists, so that an interruption cannot leave a user without keys.
@@ -144,7 +141,7 @@ async fn run_creation_steps<'a>(
     let is_new_bundle = earlier.is_none();
     let mut bundle = match earlier {
         Some(bundle) => bundle,
-        None => bundle::build_without_pins(cx, generate_identity(input)).await?,
+        None => bundle::build_unfinished(cx, generate_identity(input)).await?,
     };
     if let Some(path) = file.filter(|_| is_new_bundle) {
         bundle.save(path).map_err(bundle::file_failure)?;
@@ -218,7 +215,7 @@ async fn issue_service_bundle(
     output: Option<&Path>,
 ) -> Result<CredentialBundle> {
     let identity = bundle::keeper(&cx.client, keeper)?.current().await.during("add the service's device")?;
-    let bundle = bundle::renewed(cx, identity, bundle::trust_of(keeper)?).await?;
+    let bundle = bundle::renewed(cx, identity, vec![bundle::trust_of(keeper)?]).await?;
     output.map_or(Ok(()), |path| bundle.save(path)).map_err(bundle::file_failure)?;
     Ok(bundle)
 }
@@ -237,21 +234,43 @@ async fn register_if_lost(client: &Client, keeper: &CredentialBundle, deployed: 
     Ok(())
 }
 
-/// Asks the user to confirm each of the service's rooms whose creator has no certificate to create it. A service
-/// normally refuses such a room, but accepts it once the room is recorded in its credentials.
-async fn confirm_unentitled_rooms(cx: &Context, input: &NewService) -> Result<()> {
+/// Certifies, after confirmation, each existing room that the service would refuse because of its creator. `earlier` is
+/// the service's bundle, if it has one.
+async fn certify_unentitled_rooms(
+    cx: &Context,
+    input: &NewService,
+    missing: &[&Subject],
+    earlier: Option<&CredentialBundle>,
+) -> Result<()> {
     let client = &cx.client;
-    for Membership { subject, .. } in &input.rooms {
-        let Some(creator) = trust::unentitled_creator(client, subject).await? else { continue };
-        let members = bus(client.clone())?.members(subject.as_str()).await.during(format!("room {subject}"))?;
+    let trust = earlier.map(bundle::trust_of).transpose()?.unwrap_or_default();
+    let mut confirmed = Vec::new();
+    for Membership { subject, .. } in input.rooms.iter().filter(|room| !missing.contains(&&room.subject)) {
+        let step = format!("room {subject}");
+        let creation = client.creation_of(subject).await.during(&step)?;
+        let is_accepted = |bundle: &CredentialBundle| {
+            trust.has_pin_for(&creation) || trust.accepts_without_pin(&creation, &bundle.identity)
+        };
+        if creation.is_entitled || earlier.is_some_and(is_accepted) {
+            continue;
+        }
+        client.check_can_certify(&step).await?;
+        creation.check_certifiable().during(&step)?;
+
+        let members = Box::pin(sealer(client.clone())?.members_after(&creation)).await.during(&step)?;
         let members: Vec<_> = members.iter().map(|it| format!("{} ({})", it.user, role_name(it.role()))).collect();
         let consequence = format!(
-            "room {subject} was created by {creator}, who is not entitled to create it for services. Its members will read \
-             what {} publishes there: {}",
+            "room {subject} was created by {}, who is not entitled to create it for services. You certify it, so that all \
+             services accept it. Its members will read what {} publishes there: {}",
+            creation.creator,
             input.name,
             members.join(", ")
         );
         cx.confirm_loss(&consequence, subject.as_str())?;
+        confirmed.push(creation);
+    }
+    for creation in &confirmed {
+        trust::certify_room(cx, creation).await?;
     }
     Ok(())
 }
@@ -286,6 +305,9 @@ async fn check_can_add_members<'a>(client: &Client, input: &'a NewService) -> Re
             }
             found => found.during(format!("room {subject}"))?,
         };
+        if input.new_rooms.contains(subject) {
+            Box::pin(sealer(client.clone())?.check_adoption(subject)).await.during("--new-room")?;
+        }
         let role = room.own_role();
         if role != RoomRole::Admin {
             let message = format!("room {subject}: your role is {}, expected admin", role_name(role));
@@ -359,8 +381,7 @@ fn generate_identity(input: &NewService) -> Identity {
     }
 }
 
-/// Registers the service's device, adds the service to its rooms, and records those rooms as trusted in the credentials
-/// `bundle`. Returns the service's role in each room.
+/// Registers the service's device, adds the service to its rooms, and marks the credentials `bundle` as finished.
 async fn register_and_join_rooms(
     cx: &Context,
     input: &NewService,
@@ -391,8 +412,7 @@ async fn register_and_join_rooms(
     }
 
     if bundle.trust.is_none() {
-        let rooms = input.rooms.iter().map(|room| room.subject.clone()).collect();
-        bundle.trust = Some(trust::build_for_new_user(client, service, rooms).await?.to_text());
+        bundle.trust = Some(trust::for_new_user(cx).to_text());
         if let Some(path) = file {
             bundle.replace(path).map_err(bundle::file_failure)?;
         }

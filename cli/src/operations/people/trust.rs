@@ -1,47 +1,120 @@
-//! Builds and writes the trust files of new identities.
+//! Builds and writes the trust files of new identities, and replaces the pins in the bundles of earlier releases.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use unibus_client::e2e::{Sealer, Trust};
-use unibus_client::{Client, ErrorCode, Unibus};
+use unibus_client::{Client, ErrorCode, RoomCreation, Unibus};
 use unibus_host::files::{PUBLIC_MODE, rewrite, trust_path};
-use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::session::{During, sealer};
+use crate::session::During;
 
-/// The phrase that begins the error messages from building a trust file.
-pub const STEP: &str = "export the trust file";
+const STEP: &str = "check the earlier pins";
 
-/// Builds the trust file, the list of known rooms and user keys, for a user whom `creator` has just added. `user` is a
-/// client that is signed in as the new user.
-///
-/// The new user's rooms are checked against what `creator` already knows, so that a node cannot show the new identity
-/// false rooms at its first contact. The file records the named `rooms`. Of the user's other rooms, it records only
-/// those that `creator` has verified before, because anybody can add a room to the user's list.
-pub async fn build_for_new_user(creator: &Client, user: Client, rooms: Vec<Subject>) -> Result<Trust> {
-    build_trust_for_user(creator, user, rooms, &Trust::default()).await
+/// Returns the trust file of a new service or agent. It names the cluster and has the rules of the caller's own file. It
+/// pins nothing, because the root vouches for creators and members.
+pub fn for_new_user(cx: &Context) -> Trust {
+    cx.credentials.trust().with_rules_only_for(cx.client.cluster_id())
 }
 
-/// Builds a trust file like [`build_for_new_user`], but keeps the rules of the `earlier` trust file and renews its pins
-/// (the member lists and user keys that it remembers).
-pub async fn build_renewed(author: &Client, user: Client, earlier: Trust) -> Result<Trust> {
-    let as_before = Unibus::from_client(user.clone()).keys_in_memory().trusting(earlier.clone()).keys();
-    let mut trust = as_before.export_trust_of(&earlier.pinned_subjects()).await.during(STEP)?;
-    let added = Box::pin(build_trust_for_user(author, user, Vec::new(), &earlier)).await?;
-    trust.keep_rules_of(added.clone());
-    trust.keep_pins_of(added);
+/// Returns the trust file that replaces the `earlier` ones of `service`, with their rules. A room that only a pin has
+/// allowed is certified if the caller can and agrees, and otherwise keeps its pin. All other pins are dropped.
+pub async fn renew(cx: &Context, service: &Client, earlier: Vec<Trust>) -> Result<Trust> {
+    let mut pinned = Trust::default();
+    for file in &earlier {
+        pinned.keep_pins_of(file.clone());
+        pinned.keep_rules_of(file.clone());
+    }
+    let mut trust = pinned.with_rules_only_for(cx.client.cluster_id());
+    trust.keep_rules_of(for_new_user(cx));
+    Box::pin(warn_of_discarded_pins(cx, service, earlier)).await?;
+
+    let mut certifiable = Vec::new();
+    let mut kept = Vec::new();
+    for subject in pinned.pinned_subjects() {
+        let Some(creation) = look_up_creation([&cx.client, service], &subject).await? else { continue };
+        if !pinned.has_pin_for(&creation) || trust.accepts_without_pin(&creation, service.identity()) {
+            continue;
+        }
+        // Nobody has chosen a successor of the pinned room, and no certificate overrides a rule.
+        if pinned.pins_creation(&creation) && trust.allows_creator(&creation) && creation.check_certifiable().is_ok() {
+            certifiable.push(creation);
+        } else {
+            kept.push(creation);
+        }
+    }
+    if !Box::pin(offer_certificates(cx, service, &certifiable)).await? {
+        kept.append(&mut certifiable);
+    }
+
+    for creation in &kept {
+        trust.keep_room_of(&pinned, &creation.subject);
+    }
+    if !kept.is_empty() {
+        cx.notify(format!(
+            "note: {} keeps its pins of the rooms that it would otherwise refuse. To let all services use them, an admin \
+             of the cluster runs: unibusctl trust room {}",
+            service.identity().handle,
+            subjects_of(&kept)
+        ));
+    }
     Ok(trust)
+}
+
+/// Returns the creation of the room under `subject`, from the first of `clients` that may see it.
+async fn look_up_creation(clients: [&Client; 2], subject: &Subject) -> Result<Option<RoomCreation>> {
+    for client in clients {
+        match client.creation_of(subject).await {
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {}
+            creation => return creation.map(Some).during(format!("look up the creator of {subject}")),
+        }
+    }
+    Ok(None)
+}
+
+/// Asks the caller to certify rooms that the pins of `service` have allowed. Returns whether they are certified.
+async fn offer_certificates(cx: &Context, service: &Client, rooms: &[RoomCreation]) -> Result<bool> {
+    if rooms.is_empty() {
+        return Ok(true);
+    }
+    match cx.client.check_can_certify(STEP).await {
+        Err(error) if error.code == ErrorCode::Forbidden => return Ok(false),
+        checked => checked.during(STEP)?,
+    }
+    let consequence = format!(
+        "{} pins rooms whose creators are not entitled: {}. You certify them instead, and all services then accept them",
+        service.identity().handle,
+        subjects_of(rooms)
+    );
+    if cx.confirm_loss(&consequence, "certify").is_err() {
+        return Ok(false);
+    }
+    for creation in rooms {
+        certify_room(cx, creation).await?;
+    }
+    Ok(true)
+}
+
+/// Certifies a room that the caller has confirmed, so that all services accept it.
+pub async fn certify_room(cx: &Context, creation: &RoomCreation) -> Result<()> {
+    let subject = &creation.subject;
+    cx.client.certify_room(creation).await.during(format!("certify room {subject}"))?;
+    cx.hint(format!("certified room {subject}"));
+    Ok(())
+}
+
+fn subjects_of(rooms: &[RoomCreation]) -> String {
+    rooms.iter().map(|creation| creation.subject.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 /// Warns of each room in which the cluster contradicts the pins of trust files that are about to be `discarded`, and
 /// names its members. Those pins may be the only record of a removal that a restore has lost, but they do not say
 /// whose. `user` is a client that is signed in as the owner of the files.
-pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<Trust>) -> Result<()> {
+async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<Trust>) -> Result<()> {
     let keys = |trust| Unibus::from_client(user.clone()).keys_in_memory().trusting(trust).keys();
     let mut contradicted = BTreeSet::new();
     for mut trust in discarded {
@@ -49,7 +122,7 @@ pub async fn warn_of_discarded_pins(cx: &Context, user: &Client, discarded: Vec<
         trust.forget_device_list(&user.identity().handle);
         let subjects = trust.pinned_subjects();
         let as_before = keys(trust);
-        if !is_contradicted(&as_before, &subjects).await? {
+        if subjects.is_empty() || !is_contradicted(&as_before, &subjects).await? {
             continue;
         }
         for subject in subjects {
@@ -83,44 +156,6 @@ async fn is_contradicted(keys: &Sealer, subjects: &[Subject]) -> Result<bool> {
     }
 }
 
-/// Returns the user who created the room `subject`, if no certificate under the caller's root of trust allows that user
-/// to create it. Returns `None` if one does, or if the caller has no root of trust.
-pub async fn unentitled_creator(client: &Client, subject: &Subject) -> Result<Option<Handle>> {
-    if client.root().is_none() {
-        return Ok(None);
-    }
-    let step = format!("room {subject}");
-    let room = client.room(subject).await.during(&step)?;
-    let id = RoomId::from_bytes(&room.room_id).map_err(|error| Failure::local(format!("{step}: {error}")))?;
-    let creation = client.room_creation(subject, id).await.during(&step)?;
-    Ok((!creation.is_entitled).then_some(creation.creator))
-}
-
-async fn build_trust_for_user(
-    creator: &Client,
-    user: Client,
-    mut rooms: Vec<Subject>,
-    earlier: &Trust,
-) -> Result<Trust> {
-    let listed = user.list_rooms(None).await.during(STEP)?;
-    let creator = sealer(creator.clone())?;
-    for room in &listed {
-        let Ok(subject) = room.subject.parse() else { continue };
-        let Ok(id) = RoomId::from_bytes(&room.room_id) else { continue };
-        // A pin exempts a room from the checks of its creator.
-        if creator.has_pin(&subject).await.during(STEP)?
-            && !earlier.lacks_pin(&subject)
-            && (user.root().is_none() || user.room_creation(&subject, id).await.is_ok_and(|it| it.is_entitled))
-        {
-            rooms.push(subject);
-        }
-    }
-    rooms.sort();
-    rooms.dedup();
-    let known = creator.export_trust_of(&rooms).await.during(STEP)?;
-    Unibus::from_client(user).keys_in_memory().trusting(known).keys().export_trust_of(&rooms).await.during(STEP)
-}
-
 /// Writes the trust file beside a new identity file, and returns its path. A failure is only a warning, because the
 /// identity exists by now and works without the file.
 pub fn write_beside(cx: &Context, identity: &Path, trust: Result<Trust>) -> Option<String> {
@@ -132,11 +167,9 @@ pub fn write_beside(cx: &Context, identity: &Path, trust: Result<Trust>) -> Opti
     let file = path.display().to_string();
     match written {
         Ok(()) => return Some(file),
-        Err(failure) => cx.warn(WarningCode::NotSaved.with(format!(
-            "the trust file {file} was not written: {}; to write it, move any existing file away, sign in \
-             as that user and run: unibusctl trust export --out {file}",
-            failure.message
-        ))),
+        Err(failure) => {
+            cx.warn(WarningCode::NotSaved.with(format!("the trust file {file} was not written: {}", failure.message)));
+        }
     }
     None
 }

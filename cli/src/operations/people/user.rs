@@ -58,7 +58,6 @@ pub async fn set_role(cx: &Context, handle: &Handle, role: RoleArg) -> Result<Ro
     let client = &cx.client;
     let role = UserRole::from(role);
     let answer = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)))?;
-    root::warn_if_missing(cx).await;
     if role != UserRole::Admin {
         Aftermath::new(cx, handle, Ending::Reported)?.sign().await;
     }

@@ -104,7 +104,7 @@ pub async fn remove(cx: &Context, subject: &Subject, force: bool) -> Result<Dele
     if force && room.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
         cx.warn(WarningCode::RoomRefused.with(format!(
             "devices that knew the room refuse a new one with its subject. People then run `unibusctl room accept-new \
-             {subject}`, and services need `unibusctl service refresh --forget-pins FILE`"
+             {subject}`, and services accept it if its creator is entitled, or after `unibusctl trust room {subject}`"
         )));
     }
     Ok(Deleted { subject: subject.clone(), room_id: id, part: DeletedPart::Room })

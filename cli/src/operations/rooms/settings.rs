@@ -13,7 +13,6 @@ use super::impact::Impact;
 use crate::base::exit::{Failure, Result};
 use crate::base::time::exact_duration;
 use crate::base::warning::WarningCode;
-use crate::operations::people::root;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
@@ -101,10 +100,6 @@ pub async fn create(cx: &Context, input: NewRoom) -> Result<CreatedRoom> {
     let settings = input.settings()?;
     sealer(client.clone())?.prepare_for_room(&settings).await.during(format!("create room {subject}"))?;
     let made = client.create_room_with(subject, settings).await;
-    let exists = made.as_ref().is_err_and(|error| error.code == ErrorCode::AlreadyExists);
-    if exists && settings.takes_spare_admin(subject) && client.complete_room(subject).await.unwrap_or(false) {
-        cx.notify(format!("note: finished the earlier creation of room {subject} by adding the spare admin"));
-    }
     let made = made.during(format!("create room {subject}")).map_err(|failure| {
         if failure.code == ErrorCode::AlreadyExists.as_str() {
             return failure.remedy(format!("unibusctl room info {subject}"));
@@ -115,7 +110,6 @@ pub async fn create(cx: &Context, input: NewRoom) -> Result<CreatedRoom> {
         failure
     })?;
 
-    root::warn_if_missing(cx).await;
     let spare = client.spare_admin().await.ok().flatten();
     let spare_admin = spare.filter(|spare| settings.takes_spare_admin(subject) && *spare != client.identity().handle);
     Ok(CreatedRoom { room: made.room, requested: settings, spare_admin })

@@ -128,7 +128,6 @@ const COMMANDS: &[(&str, Effect, &str, &str)] = &[
     ("trust root", Write, "member of the cluster", "trust_root"),
     ("trust room", Write, "admin of the cluster", "trust_room"),
     ("trust show", Read, "member of the cluster", "trust_show"),
-    ("trust export", Read, "member of the cluster", "trust"),
     ("whoami", Read, "member of the cluster", "whoami"),
     ("status", Read, "member of the cluster", "status"),
     ("top", Read, "member of the cluster; admin of the cluster to see users and their consumers", "top"),

@@ -90,7 +90,7 @@ pub use service::{ServiceCommand, ServiceNewArgs, ServiceRefreshArgs, ServiceRot
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};
 pub use top::{SupportBundleArgs, TopArgs};
-pub use trust::{TrustCommand, TrustExportArgs, TrustInitArgs, TrustRoomArgs, TrustRootArgs, TrustShowArgs};
+pub use trust::{TrustCommand, TrustInitArgs, TrustRoomArgs, TrustRootArgs, TrustShowArgs};
 
 use crate::base::exit::EXIT_CODES;
 pub use crate::session::Global;
@@ -277,7 +277,7 @@ pub enum Command {
         before_help = "Examples:
   unibusctl trust init
   unibusctl trust root
-  unibusctl trust export --encrypted 'jobs.>' --out worker.trust",
+  unibusctl trust show billing.cards",
         after_help = "Next: unibusctl whoami"
     )]
     Trust(TrustCommand),

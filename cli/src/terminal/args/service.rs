@@ -22,8 +22,8 @@ pub enum ServiceCommand {
 /// Creates a user for a service, adds it to rooms, and writes its credential bundle
 ///
 /// The credential bundle is one line of text. It contains the service's secret identity, the cluster's certificate
-/// authority and node addresses, your root of trust (see `trust init`), and a trust file for the service's rooms. A
-/// program that has this line in the environment variable UNIBUS_CREDENTIALS needs no profile and no disk.
+/// authority and node addresses, and your root of trust (see `trust init`). Its size does not depend on the service's
+/// rooms. A program that has this line in the environment variable UNIBUS_CREDENTIALS needs no profile and no disk.
 /// Alternatively, set UNIBUS_CREDENTIALS_FILE to a file that contains the line, or UNIBUS_CREDENTIALS_COMMAND to a
 /// command that prints it. All replicas of the service can use the same bundle.
 ///
@@ -41,11 +41,12 @@ pub enum ServiceCommand {
 pub struct ServiceNewArgs {
     /// The service's user name: 1 to 64 characters from a-z 0-9 . _ -, starting with a letter or digit
     pub name: Handle,
-    /// Add the service to this room. ROLE is reader, member (the default) or admin. Repeat the option for more rooms
+    /// Add the service to this room. ROLE is reader, member (the default) or admin. Repeat the option for more
+    /// rooms. If the room's creator is not entitled to it, the command shows its members, asks, and certifies the room
     #[arg(long = "room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub rooms: Vec<Membership>,
     /// Like --room, but first create the room unless it exists. It is encrypted, and later members can read its
-    /// earlier messages. An existing plaintext room is refused
+    /// earlier messages. An existing room is refused if it is plaintext, or if its creator is not entitled to it
     #[arg(long = "new-room", value_name = "SUBJECT[:ROLE]", value_parser = membership)]
     pub new_rooms: Vec<Membership>,
     /// Output file for the bundle (mode 0600), or `-` for standard output; by default NAME.credentials. An existing
@@ -56,8 +57,8 @@ pub struct ServiceNewArgs {
     /// bundle. Never deploy the keeper. `service rotate` needs it to replace the bundle without downtime
     #[arg(long, value_name = "FILE")]
     pub keeper: Option<PathBuf>,
-    /// Allow the service to create rooms that match this filter. Other services that have a root of trust then accept
-    /// those rooms. Repeat the option for more filters
+    /// Allow the service to create rooms that match this filter. Other services then accept those rooms.
+    /// Repeat the option for more filters
     #[arg(long, value_name = "FILTER")]
     pub creates: Vec<SubjectFilter>,
 }
@@ -101,11 +102,14 @@ pub struct ServiceRotateArgs {
     pub finish: bool,
 }
 
-/// Updates credential bundles with the current node addresses, certificate authorities, root of trust and pinned rooms
+/// Updates credential bundles with the current node addresses, certificate authorities, root of trust and ended keys
 ///
 /// The secrets in the bundles do not change. The new values come from your own profile and from the cluster. Each file
 /// is replaced atomically. A file that cannot be updated is left unchanged; if other files were updated, the exit code
 /// is then 3.
+///
+/// A bundle of an earlier release loses its pins of rooms and users. If only such a pin has let the service use a room,
+/// the command asks to certify the room, and otherwise keeps that pin.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -116,8 +120,4 @@ pub struct ServiceRefreshArgs {
     /// The credential bundles or keeper files to update
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// Discard the rooms and member keys that the bundles have pinned, and use your own device's pins instead, for
-    /// example after a restore from a backup. Rules from `trust export --encrypted` and `--creator` are kept
-    #[arg(long)]
-    pub forget_pins: bool,
 }

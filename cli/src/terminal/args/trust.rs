@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use unibus_host::files::Root;
 use unibus_proto::id::Handle;
-use unibus_proto::subject::{Subject, SubjectFilter};
+use unibus_proto::subject::Subject;
 
 /// Subcommands of `unibusctl trust`.
 #[derive(Debug, Subcommand)]
@@ -18,25 +18,22 @@ pub enum TrustCommand {
     Room(TrustRoomArgs),
     #[allow(missing_docs)]
     Show(TrustShowArgs),
-    #[allow(missing_docs)]
-    Export(TrustExportArgs),
 }
 
 /// Creates the cluster's root of trust, and certifies the users who lack a certificate (admins only)
 ///
 /// The root of trust is the key of a new admin user named `recovery`. The command writes that user's credential bundle,
-/// which you must keep offline. Clients that know the root use it to verify other users' keys, and services also use it
-/// to verify who created each room.
+/// which you must keep offline. Clients use the root to verify other users' keys, and who created each room. Without a
+/// root, they use no encrypted or signed room.
 ///
 /// `recovery` also becomes the spare admin: a second admin of every new room that is neither private nor
 /// forward-secret. Anybody who has its bundle can read those rooms, including their backups. To turn this off, pass
 /// --no-spare-admin.
 ///
-/// The command asks for confirmation before each of four steps: creating the root; certifying the existing users;
-/// certifying those of your rooms whose creator was revoked or has a new key; and adding the spare admin to your
-/// existing rooms. --yes confirms all four, and therefore trusts the keys and rights that the nodes report; however, it
-/// certifies only rooms that you have trusted before. Any certified admin can repeat the command later, without the
-/// root's bundle. The exit code is 3 if further steps are needed.
+/// In a cluster without a root, the command lists the existing users and rooms, and asks once. It then certifies them,
+/// and adds the spare admin to the rooms that you administer. --yes agrees, and therefore trusts what the nodes report.
+/// Other devices and services need no step. Any certified admin can repeat the command later, without the root's bundle.
+/// It then asks only about what lacks a certificate. The exit code is 3 if further steps are needed.
 ///
 /// The command also signs the end of each key, device or right that a user has lost, if the command that took it away
 /// could not. It first lists the users and rooms that depend on that key, and asks whether to certify them again. A
@@ -68,10 +65,10 @@ pub struct TrustInitArgs {
     pub users: Vec<Handle>,
 }
 
-/// Saves the cluster's root of trust beside your identity file or, without a fingerprint, prints the saved root
+/// Prints the root of trust that you use or, with a fingerprint, saves that root beside your identity file
 ///
-/// Get the fingerprint from an admin, never from a node. You do not need this command if the root came with your
-/// invitation, credential bundle or added device. If the root is a spare admin, the command offers to add it to the
+/// A device whose credentials have no root adopts the cluster's at first use, so you need a fingerprint only after the root
+/// was replaced. Get it from an admin, never from a node. If the root is a spare admin, the command offers to add it to the
 /// rooms that you administer; --yes accepts the offer. The spare admin can then read those rooms, including their
 /// earlier messages.
 #[derive(Debug, clap::Args)]
@@ -84,13 +81,9 @@ pub struct TrustInitArgs {
 pub struct TrustRootArgs {
     /// The root's fingerprint, 64 hexadecimal digits
     pub fingerprint: Option<Root>,
-    /// Replace your saved root with this one, and remove the old root from the rooms that you administer
+    /// Replace the root that you trust with this one, and remove the old root from the rooms that you administer
     #[arg(long, requires = "fingerprint")]
     pub replace: bool,
-    /// From now on, refuse a room that is new to this device if its creator is not certified, instead of warning of it.
-    /// A node could have invented such a room
-    #[arg(long)]
-    pub certified_only: bool,
 }
 
 /// Lists the keys that decrypt an encrypted room, or what a user's keys hold and have signed
@@ -130,40 +123,4 @@ pub struct TrustRoomArgs {
     /// Names of the rooms to certify
     #[arg(required = true, value_name = "SUBJECT")]
     pub subjects: Vec<Subject>,
-}
-
-/// Prints a trust file that pins your encrypted rooms and the keys of their members
-///
-/// A device remembers (pins) its encrypted rooms in its key store. It refuses a node that later presents a different
-/// room, a different member key or a plaintext room under the same name. A program that starts with an empty disk
-/// remembers nothing, so it relies on the root of trust (see `trust init`) or on a trust file. Only a trust file can
-/// tell such a program that a member was removed.
-///
-/// A client uses the trust file if it is beside the identity file (NAME.trust beside NAME.identity), or if
-/// UNIBUS_TRUST_FILE names it. The file holds no secrets, but it lists room names and members. Protect it against
-/// changes.
-#[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:
-  unibusctl trust export --out laptop.trust
-  unibusctl trust export --encrypted 'jobs.>' --creator alice --out worker.trust",
-    after_help = "Next: put the file beside the identity file, or name it in UNIBUS_TRUST_FILE"
-)]
-pub struct TrustExportArgs {
-    /// Require encryption in all rooms that match this filter, including rooms that are created later. Repeat the
-    /// option for more filters
-    #[arg(long, value_name = "FILTER")]
-    pub encrypted: Vec<SubjectFilter>,
-    /// Accept a room that matches --encrypted and is not pinned in the file only if this user created it. Repeat the
-    /// option for more users; by default any user may create such rooms
-    #[arg(long, value_name = "USER", requires = "encrypted")]
-    pub creator: Vec<Handle>,
-    /// Ignore the rooms and member keys that your current trust file or bundle has pinned, and trust what the nodes
-    /// report instead. Rules from --encrypted and --creator are kept. Use this only after an admin has confirmed the
-    /// change that contradicts the pins, such as a restore
-    #[arg(long)]
-    pub forget_pins: bool,
-    /// Write to this file instead of standard output. An existing file is replaced only if it is a trust file
-    #[arg(long, value_name = "FILE")]
-    pub out: Option<PathBuf>,
 }

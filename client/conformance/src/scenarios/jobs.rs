@@ -128,7 +128,7 @@ pub async fn forged_job(sdk: &Sdk<'_>) -> Checked {
 pub async fn refused_room(sdk: &Sdk<'_>) -> Checked {
     let user = sdk.cluster.add_service(&format!("{}-wary", sdk.language)).await?;
     let filter = sdk.subject(">");
-    let trust = sdk.cluster.ctl(&user, &format!("trust export --encrypted {filter}")).await?;
+    let trust = json!({ "format": "unibus.trust.v1", "encrypted": [{ "filter": filter }] }).to_string();
     let owner = sdk.connect(sdk.person).await?;
     let refused = sdk.room(&owner, Kind::Plaintext, &[&user]).await?;
     let trusted = sdk.room(&owner, Kind::Encrypted, &[&user]).await?;

@@ -199,12 +199,12 @@ pub async fn pending_key(trial: &Trial<'_>) -> Checked {
         let invitation = cluster.ctl(&cluster.admin, &format!("user invite {} --room {room}", user.name)).await?;
         std::fs::write(user.home.join("invitation"), invitation)?;
         cluster.ctl(&user, "join invitation").await?;
-        cluster.ctl(&cluster.admin, &format!("user revoke {}", user.name)).await?;
+        cluster.ctl(&cluster.admin, &format!("user revoke {} --yes", user.name)).await?;
         invited.push((sdk, user));
     }
     cluster.ctl(&cluster.admin, &format!("kv put {room} token secret")).await?;
     let porter = cluster.add_service("porter").await?;
-    cluster.ctl(&cluster.admin, "user role porter admin").await?;
+    cluster.ctl(&cluster.admin, "user role porter admin --yes").await?;
     for (_, user) in &invited {
         // The command may fail for the keys that it cannot give. A user who stays revoked cannot connect below.
         cluster.ctl(&porter, &format!("user reinstate {}", user.name)).await.ok();

@@ -5,6 +5,7 @@
 
 mod access;
 mod consumers;
+mod creators;
 mod errors;
 mod faults;
 mod files;
@@ -72,6 +73,8 @@ macro_rules! scenario {
 pub const SCENARIOS: &[Scenario] = &[
     scenario!("rooms", Quick, each rooms::rooms, "Rooms are found, created with their policy, listed and removed"),
     scenario!("members", Quick, each rooms::members, "Members are added, listed and removed, and their roles hold"),
+    scenario!("adopted-root", Quick, each creators::adopted_root, "Credentials without a root adopt the cluster's"),
+    scenario!("taken-subject", Quick, each creators::taken_subject, "Only an entitled creator's room is ensured"),
     scenario!("messages", Quick, all messages::messages, "Everybody reads everybody's messages of every kind"),
     scenario!("times-to-live", Quick, each messages::times_to_live, "Each message has its own, and keeps its place"),
     scenario!("subscriptions", Quick, each messages::subscriptions, "Starts, filters and ephemeral rooms work"),

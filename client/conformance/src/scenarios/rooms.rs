@@ -1,8 +1,9 @@
 //! Rooms and their members.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::check::{Checked, require, same};
+use crate::cluster::SPARE_ADMIN;
 use crate::ops::{self, Kind, texts, with};
 use crate::suite::Sdk;
 
@@ -50,7 +51,12 @@ pub async fn members(sdk: &Sdk<'_>) -> Checked {
     let owner = sdk.connect(sdk.service).await?;
     let guest = sdk.connect(sdk.person).await?;
     let name = &sdk.person.name;
-    let admin = json!({ "user": sdk.service.name, "role": "admin" });
+    let admins_and = |others: &[(&str, &str)]| {
+        let mut members = vec![(sdk.service.name.as_str(), "admin"), (SPARE_ADMIN, "admin")];
+        members.extend_from_slice(others);
+        members.sort_unstable();
+        members.into_iter().map(|(user, role)| json!({ "user": user, "role": role })).collect::<Value>()
+    };
     let room = sdk.room(&owner, Kind::Encrypted, &[]).await?;
     let members = async || Checked::Ok(owner.call(ops::on_room("members", &room)).await?["members"].clone());
     guest.refuses(ops::on_room("room", &room), &["ROOM_NOT_FOUND"]).await?;
@@ -58,16 +64,16 @@ pub async fn members(sdk: &Sdk<'_>) -> Checked {
     owner.refuses(ops::add_member(&room, "nobody", "member"), &["USER_NOT_FOUND"]).await?;
 
     owner.call(ops::add_member(&room, name, "reader")).await?;
-    same("the members", members().await?, json!([{ "user": name, "role": "reader" }, admin]))?;
+    same("the members", members().await?, admins_and(&[(name.as_str(), "reader")]))?;
     owner.publish(&room, "for readers").await?;
     same("the reader's messages", texts(&guest.read(&room).await?), ["for readers"])?;
     guest.refuses(ops::publish(&room, "from a reader"), &["FORBIDDEN"]).await?;
     guest.refuses(ops::on_room("remove_room", &room), &["FORBIDDEN"]).await?;
 
     owner.call(ops::remove_member(&room, name)).await?;
-    same("the members after a removal", members().await?, json!([admin]))?;
+    same("the members after a removal", members().await?, admins_and(&[]))?;
     owner.call(ops::add_member(&room, name, "admin")).await?;
-    same("the members", members().await?, json!([{ "user": name, "role": "admin" }, admin]))?;
+    same("the members", members().await?, admins_and(&[(name.as_str(), "admin")]))?;
     guest.publish(&room, "from an admin").await?;
     same("the stored messages", texts(&sdk.stored(&room).await?), ["for readers", "from an admin"])
 }

@@ -37,12 +37,10 @@ type Credentials struct {
 	Nodes       []string
 	// Trust is the text of the trust file, or nil if there is none.
 	Trust *string
-	// Root is the fingerprint of the key to which certificates must lead, or nil if there is none.
+	// Root is the fingerprint of the key to which certificates must lead, or nil if the cluster's is to be adopted.
 	Root *signed.Hash
 	// EndedKeys had ended when the bundle was written.
 	EndedKeys signed.EndedKeys
-	// RefusesUncertified makes a person's device refuse a room whose creator is not certified, instead of warning of it.
-	RefusesUncertified bool
 	// KeyStore is the directory for pins. It is empty if they stay in memory.
 	KeyStore string
 }
@@ -228,11 +226,6 @@ func assemble(content bundle, identityPath string) (*Credentials, error) {
 			return nil, fmt.Errorf("root (%s, or the .root file beside the identity): %w", rootVariable, err)
 		}
 	}
-	marker, err := orBeside("", identityPath, ".certified-only")
-	if err != nil {
-		return nil, err
-	}
-	found.RefusesUncertified = marker != nil
 	return found, nil
 }
 

@@ -104,9 +104,10 @@ func parseBundle(text string) (bundle, error) {
 	return content, errors.New("the bundle is cut off or altered: its checksum does not match")
 }
 
-// NewBundle returns the bundle with the text of an identity, the certificate authority and the addresses of nodes.
-func NewBundle(identity, authority string, nodes ...string) string {
-	content, _ := json.Marshal(map[string]any{"identity": identity, "ca": authority, "nodes": nodes})
+// NewBundle returns the bundle with the text of an identity, the certificate authority, the root's fingerprint and the
+// addresses of nodes.
+func NewBundle(identity, authority, root string, nodes ...string) string {
+	content, _ := json.Marshal(map[string]any{"identity": identity, "ca": authority, "root": root, "nodes": nodes})
 	sum := signed.Sum(content)
 	return bundlePrefix + base64.RawURLEncoding.EncodeToString(append(content, sum[:checksumBytes]...))
 }

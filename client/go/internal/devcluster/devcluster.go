@@ -28,6 +28,8 @@ const (
 type Cluster struct {
 	// Identity is the content of the admin's identity file, and Authority the certificate that clients trust.
 	Identity, Authority string
+	// Root is the fingerprint of the root of trust.
+	Root string
 	// Address is the first node's address for clients.
 	Address string
 	// Dir is the temporary directory.
@@ -101,10 +103,12 @@ func (c *Cluster) awaitReady() error {
 	}
 	identity, identityErr := os.ReadFile(ready.Identity)
 	authority, authorityErr := os.ReadFile(ready.CA)
+	root, rootErr := os.ReadFile(strings.TrimSuffix(ready.Identity, ".identity") + ".root")
 	c.Identity = string(identity)
 	c.Authority = string(authority)
+	c.Root = strings.TrimSpace(string(root))
 	c.Address = ready.Nodes[0].Client
-	return errors.Join(identityErr, authorityErr)
+	return errors.Join(identityErr, authorityErr, rootErr)
 }
 
 // Control runs a command such as "stop n1", and returns when it is done.

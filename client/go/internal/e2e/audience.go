@@ -291,7 +291,7 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 		return nil, err
 	case found.fingerprint == r.current(user).fingerprint:
 		isNewKey := pin.known != hash{} && pin.known != found.fingerprint && pin.met.Fingerprint != found.fingerprint
-		if change != nil && isNewKey && k.root != nil {
+		if change != nil && isNewKey {
 			if err := k.checkChange(ctx, change, member.User.KeyChange.Actor); err != nil {
 				return nil, err
 			}
@@ -383,9 +383,6 @@ func (k *Keys) meet(ctx context.Context, d *devices, pin loadedPin, change *repl
 	learnt := pin.userRecords
 	if pin.met.Fingerprint == (hash{}) || isNewKey && isReplaced {
 		learnt.met = userPin{Fingerprint: d.fingerprint, sinceMs: nowMs()}
-		if k.root == nil && pin.known != (hash{}) && pin.known != d.fingerprint {
-			learnt.unproven = d.fingerprint
-		}
 	}
 	if err := k.compareDevices(ctx, d, &learnt.met); err != nil {
 		return err

@@ -3,6 +3,7 @@ package e2e
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"unibus/internal/fault"
 	"unibus/internal/names"
@@ -37,7 +38,15 @@ func roomLie(subject, what string) error {
 
 // fetchCreation verifies that a room was created under a subject. It takes one round trip.
 func (k *Keys) fetchCreation(ctx context.Context, subject, id string) (*creation, error) {
-	request := &v1.GetRoomCreationRequest{Room: names.ByID(id), Root: k.Root()}
+	// Without a root, the creation still shows who has made a plaintext room.
+	root, err := k.FindRoot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	request := &v1.GetRoomCreationRequest{Room: names.ByID(id)}
+	if root != nil {
+		request.Root = root[:]
+	}
 	answer, err := v1.NewTrustServiceClient(k.conn).GetRoomCreation(ctx, request)
 	entry := answer.GetCreation()
 	if err != nil {
@@ -57,18 +66,25 @@ func (k *Keys) isPerson() bool { return k.identity.Device.Kind == v1.DeviceKind_
 // subject, and a person's device only a certified one. A subject that the trust file or a person's device pins is left
 // to that pin. Refusals are not remembered, so a new certificate takes effect at once.
 func (k *Keys) CheckCreator(ctx context.Context, subject string, room *v1.Room) error {
+	root, err := k.rootFor(ctx, subject, room.GetPolicy())
+	if err != nil {
+		return err
+	}
+
 	id := string(room.GetRoomId())
 	accepted := &k.state(id).creation
-	isOpen := accepted.Load() == nil && k.root != nil && !k.trust.pinsSubject(subject)
-	if isOpen && (!k.isPerson() || !k.pinsRoom(subject, id)) {
-		found, err := k.fetchCreation(ctx, subject, id)
+	isOpen := accepted.Load() == nil && root != nil && !k.trust.pinsSubject(subject)
+	if isOpen && k.isPerson() {
+		pin, err := k.pins.loadSubject(subject)
 		if err != nil {
 			return err
 		}
-		if err := k.checkCreation(ctx, found); err != nil {
+		isOpen = pin.room != id
+	}
+	if isOpen {
+		if err := k.acceptCreation(ctx, subject, id, k.checkUse); err != nil {
 			return err
 		}
-		accepted.CompareAndSwap(nil, found)
 	}
 
 	switch c := accepted.Load(); {
@@ -83,50 +99,114 @@ func (k *Keys) CheckCreator(ctx context.Context, subject string, room *v1.Room) 
 	return nil
 }
 
-func (k *Keys) checkCreation(ctx context.Context, created *creation) error {
-	subject := created.Subject
-	creator := created.creator()
-	c, err := k.verifyCertificate(ctx, created.certifiedHash(), created.certificates)
+// CheckAdoption checks an existing room that the caller would have created. A person's device then needs an entitled
+// creator too, whatever it has pinned, because anybody could have taken the subject first.
+func (k *Keys) CheckAdoption(ctx context.Context, subject string, room *v1.Room) error {
+	root, err := k.FindRoot(ctx)
+	if root != nil && k.isPerson() {
+		err = k.acceptCreation(ctx, subject, string(room.GetRoomId()), (*verdict).checkAdoption)
+	}
 	if err != nil {
 		return err
 	}
+	return k.CheckCreator(ctx, subject, room)
+}
 
-	// A thief could have signed the creation after the end, unless the room has a certificate of its own.
+// acceptCreation fetches a room's creation, and remembers it if its creator passes a check.
+func (k *Keys) acceptCreation(ctx context.Context, subject, id string, check func(*verdict) error) error {
+	created, err := k.fetchCreation(ctx, subject, id)
+	if err != nil {
+		return err
+	}
+	v, err := k.judgeCreator(ctx, created)
+	if err != nil {
+		return err
+	}
+	if err := check(v); err != nil {
+		return err
+	}
+
+	accepted := &k.state(id).creation
+	if accepted.CompareAndSwap(nil, created); accepted.Load().hash != created.hash {
+		return roomLie(subject, "is shown with two different creations")
+	}
+	return nil
+}
+
+// verdict is the standing of a room's creator, by the certificates and the ends that the device knows.
+type verdict struct {
+	created     *creation
+	certificate certificate
+	// hasEndedSigner says that a thief could have signed the creation, after the end of the key or the device.
+	hasEndedSigner bool
+	// isCertified says that the room is genuine.
+	isCertified bool
+	// mayAdopt says that the creator is entitled to the subject, is this user, or is named by the trust file.
+	mayAdopt bool
+}
+
+func (k *Keys) judgeCreator(ctx context.Context, created *creation) (*verdict, error) {
+	creator := created.creator()
+	c, err := k.verifyCertificate(ctx, created.certifiedHash(), created.certificates)
+	if err != nil {
+		return nil, err
+	}
+
 	ended := k.ended()
 	isCertified := c.User == created.ActorUser
 	hasOwnCertificate := isCertified && created.certifiedHash() == created.hash
 	hasEndedSigner := !hasOwnCertificate && ended[signed.IDOfDevice(creator, created.ActorDevice)].EndsAccess() ||
 		!isCertified && ended[signed.IDOf(creator)].EndsAccess()
-	isChosen := creator == k.ownKey() || k.trust.namesCreator(subject, creator)
-	switch {
-	case !hasEndedSigner && (isChosen || isCertified && (k.isPerson() || c.MayCreate(subject))):
-		return nil
-	case !k.isPerson():
-		return k.refuseUnentitled(c, created, isCertified && !hasEndedSigner)
-	}
-
-	problem := subject + ": the key that created the room is not certified for " + created.ActorUser +
-		", so a node may have invented the room"
-	remedy := "if it is genuine, an admin of the cluster runs `unibusctl trust init`, or `unibusctl trust room " +
-		subject + "` if " + created.ActorUser + " is revoked or has a new key"
-	if k.refusesUncertified {
-		return k.refuse(c, problem, remedy)
-	}
-	fault.Warn("USER_UNCERTIFIED", "a room's creator is not certified, so a node may have invented the room",
-		"room", subject, "remedy", remedy+"; to refuse such rooms, run `unibusctl trust root --certified-only`")
-	return nil
+	// The certificate of a room keeps it its creator's own after a change of the user key.
+	isOwn := creator == k.ownKey() || hasOwnCertificate && created.ActorUser == k.identity.Device.User
+	isChosen := isOwn || k.trust.namesCreator(created.Subject, creator)
+	return &verdict{
+		created:        created,
+		certificate:    c,
+		hasEndedSigner: hasEndedSigner,
+		isCertified:    !hasEndedSigner && isCertified,
+		mayAdopt:       !hasEndedSigner && (isChosen || isCertified && c.MayCreate(created.Subject)),
+	}, nil
 }
 
-func (k *Keys) refuseUnentitled(c certificate, created *creation, isCertified bool) error {
+// maySucceed reports whether a person's device accepts the room under a subject that an encrypted room had.
+func (v *verdict) maySucceed(former lineage) bool {
+	return v.mayAdopt || !v.hasEndedSigner && slices.Contains(former.Admins, v.created.creator())
+}
+
+// checkUse refuses a room that this device may not use at all.
+func (k *Keys) checkUse(v *verdict) error {
+	if !k.isPerson() || v.mayAdopt {
+		return v.checkAdoption()
+	}
+	if v.isCertified {
+		return nil
+	}
+	subject := v.created.Subject
+	user := v.created.ActorUser
+	problem := subject + ": the key that created the room is not certified for " + user +
+		", so a node may have invented the room"
+	remedy := "if it is genuine, an admin of the cluster runs `unibusctl trust init`, or `unibusctl trust room " +
+		subject + "` if " + user + " is revoked or has a new key"
+	return v.certificate.refuse(problem, remedy)
+}
+
+// checkAdoption refuses a room whose creator is not entitled to its subject.
+func (v *verdict) checkAdoption() error {
+	if v.mayAdopt {
+		return nil
+	}
+
+	created := v.created
 	subject := created.Subject
 	const ask = "if the room is genuine, an admin of the cluster must run "
 	certify := ask + "`unibusctl trust room " + subject + "`, or entitle the current key of " + created.ActorUser + " with "
 	grant := fmt.Sprintf("`unibusctl grant add %s create %s`; otherwise", created.ActorUser, subject)
 	var remedy string
 	switch isForAnswers := signed.IsForAnswers(subject); {
-	case isCertified && isForAnswers:
+	case v.isCertified && isForAnswers:
 		remedy = "only the agent and the user may create their room for answers, so"
-	case isCertified:
+	case v.isCertified:
 		remedy = certify + grant
 	case isForAnswers:
 		remedy = ask + "`unibusctl trust init`; otherwise"
@@ -136,7 +216,7 @@ func (k *Keys) refuseUnentitled(c certificate, created *creation, isCertified bo
 	const problem = "%s: this program does not use the room, because its creator %s is not certified for that subject"
 	remedy += " the room's admin must run `unibusctl room remove " + subject + "`, or an admin of the cluster " +
 		"`unibusctl user revoke " + created.ActorUser + "` and then that removal with --force"
-	return k.refuse(c, fmt.Sprintf(problem, subject, created.ActorUser), remedy)
+	return v.certificate.refuse(fmt.Sprintf(problem, subject, created.ActorUser), remedy)
 }
 
 // NoteCreation pins a room that this device has created, so that no node can show another one in its place.
@@ -148,25 +228,14 @@ func (k *Keys) NoteCreation(e *v1.RosterEvent, document *v1.Signed, history uint
 		return nil
 	}
 
+	admins := []hash{c.creator()}
+	if e.GetSpareAdmin() {
+		admins = append(admins, *k.knownRoot.Load())
+	}
 	// Another program of this device may have read the room already, and then its pin stays.
-	pin := roomPin{e.Subject, c.hash, trail{}.learn(c.hash, 0, history), lineage{e.CreatedMs, []hash{c.creator()}}, nil}
+	pin := roomPin{e.Subject, c.hash, trail{}.learn(c.hash, 0, history), lineage{e.CreatedMs, admins}, nil}
 	if _, err := k.pins.swapRoom(id, roomPin{}, pin); err != nil {
 		return err
 	}
 	return k.pinCreatedSubject(e)
-}
-
-// AwaitsSpareAdmin returns the hash of a room's creation if its creator has meant to add the spare admin, or else nil.
-func (k *Keys) AwaitsSpareAdmin(ctx context.Context, subject, id string) ([]byte, error) {
-	c := k.state(id).creation.Load()
-	if c == nil {
-		var err error
-		if c, err = k.fetchCreation(ctx, subject, id); err != nil {
-			return nil, err
-		}
-	}
-	if !c.GetSpareAdmin() || c.creator() != k.ownKey() {
-		return nil, nil
-	}
-	return c.hash[:], nil
 }

@@ -50,7 +50,7 @@ type world struct {
 	alice, bob, eve *Keys
 }
 
-// newWorld has a room of the admin alice and the member bob. Roster events are ten sequences apart.
+// newWorld has a room of alice, who is the root, and the member bob. Roster events are ten sequences apart.
 func newWorld(t *testing.T, policy *v1.RoomPolicy) *world {
 	w := &world{T: t, users: map[string]*Keys{}, policy: policy, keyrings: map[hash]*v1.StoredKeyring{}}
 	w.authority = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
@@ -128,6 +128,14 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 	switch answer := answer.(type) {
 	case *v1.GetRoomResponse:
 		answer.Room = &v1.Room{RoomId: []byte(roomID), Policy: w.policy}
+	case *v1.GetCertificatesResponse:
+		answer.Root = &v1.ClusterRoot{Fingerprint: w.alice.identity.Device.UserKeyFingerprint}
+	case *v1.GetRoomCreationResponse:
+		root := w.alice.identity.Device.UserKeyFingerprint
+		certificate := &v1.UserCertificate{User: "alice", KeyFingerprint: root, Root: root, IsAdmin: true}
+		link := &v1.CertificateLink{Certificate: cluster.Sign(certificate, w.alice.identity.Signer), Issuer: w.alice.proof}
+		answer.Creation = w.entries[0]
+		answer.Creator = &v1.GetCertificatesResponse{Paths: []*v1.CertificatePath{{Links: []*v1.CertificateLink{link}}}}
 	case *v1.ReadRosterResponse:
 		answer.Entries = w.entries[min(int(request.(*v1.ReadRosterRequest).FromHeight), len(w.entries)):]
 		answer.IsComplete = true
@@ -209,8 +217,16 @@ func TestInvalidRosterEventsAreRefused(t *testing.T) {
 		"leaving for bob": func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_LEAVE, w.bob, noRole)) },
 		"a new creation":  func(w *world) { w.add(w.alice, about(v1.RosterOp_ROSTER_OP_CREATE, w.eve, adminRole)) },
 		"altered":         func(w *world) { w.entries[1].Event.Signatures[0].Signature[40] ^= 1 },
-		"out of place":    func(w *world) { w.entries[1].Sequence = 0 },
 		"no creation":     func(w *world) { w.entries = nil },
+		"out of place": func(w *world) {
+			addEve(w, w.alice, nil)
+			w.entries[2].Sequence = w.entries[1].Sequence
+		},
+		"a second one with the creation": func(w *world) {
+			addEve(w, w.alice, nil)
+			w.entries[1].Sequence = 0
+			w.entries[2].Sequence = 0
+		},
 		"decryption": func(w *world) {
 			w.add(w.alice, &v1.RosterEvent{Op: v1.RosterOp_ROSTER_OP_POLICY, Policy: &v1.RoomPolicy{Persist: true}})
 		},

@@ -49,9 +49,6 @@ func (k *Keys) hasEndedForGood(key hash) bool { return k.ended()[signed.IDOf(key
 
 // exchangeEnds takes the ends that other programs of this device have learnt, and pins those of this one.
 func (k *Keys) exchangeEnds() error {
-	if k.root == nil {
-		return nil
-	}
 	var pinned signed.EndedKeys
 	err := k.pins.read(func(r *pinfile.Records) { r.Get(endsRecord, &pinned) })
 	if err != nil || maps.Equal(k.ends.merge(pinned), pinned) {
@@ -63,19 +60,25 @@ func (k *Keys) exchangeEnds() error {
 	})
 }
 
-// noticeEnds fetches the new ends if the marks that a node has reported show that there are some. It ignores a failed
-// call, because a node could as well withhold them. The next answer causes another attempt.
+// noticeEnds fetches the new ends if the marks that a node has reported show that there are some.
 func (k *Keys) noticeEnds(ctx context.Context, marks uint64) error {
-	if err := k.exchangeEnds(); err != nil || k.root == nil || marks == 0 || marks == k.ends.fetchedMarks.Load() {
+	if err := k.exchangeEnds(); err != nil || marks == 0 || marks == k.ends.fetchedMarks.Load() {
 		return err
 	}
-	if _, known := k.ended().Marks(); known == marks || k.fetchEnds(ctx) == nil {
-		k.ends.fetchedMarks.Store(marks)
+	if _, known := k.ended().Marks(); known != marks {
+		if err := k.fetchEnds(ctx); err != nil {
+			return fault.Harmless(err)
+		}
 	}
+	k.ends.fetchedMarks.Store(marks)
 	return k.exchangeEnds()
 }
 
 func (k *Keys) fetchEnds(ctx context.Context) error {
+	root, err := k.root(ctx)
+	if err != nil {
+		return err
+	}
 	known := k.ended()
 	request := &v1.ListKeyEndsRequest{}
 	request.Known, _ = known.Marks()
@@ -87,7 +90,7 @@ func (k *Keys) fetchEnds(ctx context.Context) error {
 		}
 		proofs = append(proofs, page.Ends...)
 		if page.NextPageToken <= request.PageToken {
-			k.ends.merge(k.cluster.LearnEnds(*k.root, known, proofs))
+			k.ends.merge(k.cluster.LearnEnds(root, known, proofs))
 			return nil
 		}
 		request.PageToken = page.NextPageToken
@@ -131,7 +134,7 @@ func (k *Keys) dropEnded(ctx context.Context, r *roster, d *devices) (bool, erro
 	})
 
 	id := signed.IDOf(d.fingerprint)
-	if end := ended[id]; end.EndsAccess() && !end.IsPermanent() && k.root != nil {
+	if end := ended[id]; end.EndsAccess() && !end.IsPermanent() {
 		// The user may have been reinstated a moment ago.
 		if err := k.fetchEnds(ctx); err != nil {
 			return false, err

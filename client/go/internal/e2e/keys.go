@@ -42,11 +42,9 @@ type Keys struct {
 	authorities []*x509.Certificate
 	trust       *Trust
 	pins        *pins
-	// root is nil for credentials without one.
-	root *hash
-	ends knownEnds
-	// refusesUncertified is the choice of a person's device. Other devices always refuse.
-	refusesUncertified bool
+	// knownRoot is nil until credentials without a root have adopted one. Use root or findRoot.
+	knownRoot atomic.Pointer[hash]
+	ends      knownEnds
 
 	mu    sync.Mutex
 	rooms recent.Map[roomState]
@@ -75,19 +73,20 @@ func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentia
 		proof:       given.Identity.Proof(cluster),
 		authorities: given.Authorities,
 		trust:       trust,
-		root:        given.Root,
 		pins:        newPins(given.KeyStore, pinFolders(given.Authorities), cluster, given.Identity),
 		bases:       map[string]*Bases{},
-
-		refusesUncertified: given.RefusesUncertified,
 	}
+	k.knownRoot.Store(given.Root)
 	k.ends.merge(given.EndedKeys)
 	return k, trust.checkCluster(cluster)
 }
 
-// CheckNewRoom fails if the trust file would refuse a room that this user creates with this policy. Such a room would
-// block its subject, because nobody else could remove it.
-func (k *Keys) CheckNewRoom(subject string, policy *v1.RoomPolicy) error {
+// CheckNewRoom fails if this device would refuse a room that its user creates with this policy. Such a room would block
+// its subject, because nobody else could remove it.
+func (k *Keys) CheckNewRoom(ctx context.Context, subject string, policy *v1.RoomPolicy) error {
+	if _, err := k.rootFor(ctx, subject, policy); err != nil {
+		return err
+	}
 	return k.trust.checkNewRoom(subject, policy, k.ownKey())
 }
 

@@ -37,6 +37,8 @@ type lieRow struct {
 
 type lieFile struct {
 	Cluster, Room string
+	Root          hash
+	OwnKey        hash `json:"own_key"`
 	Rows          []lieRow
 	Facts         map[string][]byte
 }
@@ -89,6 +91,12 @@ func (n *lyingNode) Invoke(_ context.Context, method string, _, answer any, _ ..
 		for name := range strings.FieldsSeq(n.entries) {
 			answer.Entries = append(answer.Entries, decodeFact(n, name, &v1.RosterEntry{}))
 		}
+	case *v1.GetRoomCreationResponse:
+		answer.Creation = decodeFact(n, n.row.Roster, &v1.RosterEntry{})
+		answer.Creator = &v1.GetCertificatesResponse{}
+		for name := range strings.FieldsSeq(n.row.Shown) {
+			answer.Creator.Paths = append(answer.Creator.Paths, decodeFact(n, name, &v1.CertificatePath{}))
+		}
 	case *v1.ListRestoresResponse:
 		for name := range strings.FieldsSeq(n.row.Notice) {
 			answer.Notices = append(answer.Notices, n.signNotice(decodeFact(n, name, &v1.RestoreNotice{})))
@@ -115,6 +123,7 @@ func (n *lyingNode) newDevice(trust *Trust) *Keys {
 	given := &credentials.Credentials{
 		Identity:    &signed.Identity{Device: &v1.DeviceBundle{User: "judge"}, Signer: key, UserSigner: key},
 		Authorities: []*x509.Certificate{{PublicKey: &n.authority.PublicKey}},
+		Root:        &n.file.Root,
 		EndedKeys:   signed.EndedKeys{},
 	}
 	for _, id := range n.row.Ended {
@@ -135,6 +144,8 @@ func (n *lyingNode) judge(ctx context.Context) string {
 	switch n.row.Question {
 	case "roster":
 		return n.judgeRoster(ctx, device)
+	case "creator":
+		return n.judgeCreator(ctx, device)
 	case "acceptance":
 		invitation := decodeFact(n, n.row.Seen, &v1.RoomInvitation{})
 		acceptance := decodeFact(n, n.row.Shown, &v1.Signed{})
@@ -183,6 +194,26 @@ func (n *lyingNode) judgeRoster(ctx context.Context, device *Keys) string {
 		return "withdrawn invitation"
 	}
 	return err.Error()
+}
+
+func (n *lyingNode) judgeCreator(ctx context.Context, device *Keys) string {
+	device.identity.Device.User = "bob"
+	device.identity.Device.UserKeyFingerprint = n.file.OwnKey[:]
+	device.identity.Device.Kind = v1.DeviceKind_DEVICE_KIND_PERSON
+	v, err := device.judgeCreator(ctx, must(device.fetchCreation(ctx, "team.secrets", n.room)))
+	switch {
+	case err != nil && fault.Of(err).Code == fault.Corrupt:
+		return "lie"
+	case err != nil:
+		return err.Error()
+	case v.checkAdoption() == nil:
+		return "adopted"
+	case device.checkUse(v) != nil:
+		return "refused"
+	case n.row.Seen != "" && !v.maySucceed(must(n.readRoster(ctx, n.newDevice(&Trust{}), n.row.Seen)).lineage()):
+		return "refused"
+	}
+	return "people only"
 }
 
 func (n *lyingNode) judgeDevices(ctx context.Context, device *Keys, r *roster) string {

@@ -107,7 +107,7 @@ func checkKeysImported(store *pinfile.Store, keys string) error {
 	}
 	refusal := fault.New(fault.Invalid, "key store %s: its pins have the format of unibus 0.4.0 or earlier, or their "+
 		"folder is missing", keys)
-	return fault.Advise(refusal, "run `unibusctl trust export` of this release once, as this program's user, with its "+
+	return fault.Advise(refusal, "run `unibusctl device list` of this release once, as this program's user, with its "+
 		"credentials, and while its key store is writable")
 }
 
@@ -126,7 +126,7 @@ func failure(store *pinfile.Store, err error) error {
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		remedy = "free space on its disk, then retry"
 	case errors.Is(err, pinfile.ErrDamaged):
-		remedy = "run `unibusctl trust export` with this program's credentials and key store, which names a remedy"
+		remedy = "run `unibusctl device list` with this program's credentials and key store, which names a remedy"
 	}
 	return fault.Advise(fault.Because(fault.New(fault.Invalid, "key store %s: %v", store.Dir(), err), err), remedy)
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"golang.org/x/crypto/chacha20poly1305"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
@@ -31,8 +30,13 @@ const (
 	sweepInterval = time.Minute
 )
 
-// A true head has less than half of this size. A reader keeps no larger one, so that senders cannot fill its memory.
-const headBytesMax = 1 << 10
+const (
+	// A true head has less than half of this size. A reader keeps no larger one, so that senders cannot fill its memory.
+	headBytesMax = 1 << 10
+	// A worker with ordering keys gets the jobs of several runs mixed. This many heads cover 1,024 jobs, which is twice
+	// what a consumer gives out by default.
+	headsMax = 32
+)
 
 const (
 	// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long
@@ -94,6 +98,8 @@ type Reader struct {
 	seen       int
 	hasDropped bool
 
+	// heads holds the latest heads of runs, with the newest last.
+	heads   []*decrypted
 	runs    runs
 	firings firings
 	ahead   lookahead
@@ -124,10 +130,8 @@ type session struct {
 	*olm.Inbound
 	terms       *v1.KeyringTerms
 	fingerprint hash
-	// head is the latest head of a run, or nil.
-	head  *decrypted
-	pairs pairCache
-	seen  seenMessages
+	pairs       pairCache
+	seen        seenMessages
 	// seen is complete from the sequence seenFrom on. An earlier copy of the session may have been dropped.
 	seenFrom uint64
 	// certifiedAs is the name in the certificate of a guest's key, as of lookedUpAt.
@@ -137,6 +141,8 @@ type session struct {
 
 // decrypted is a Megolm message whose signature was verified.
 type decrypted struct {
+	// inbound has verified the ciphertext. Both are set only for a head that the reader keeps.
+	inbound    *olm.Inbound
 	ciphertext []byte
 	sum        hash
 	index      uint32
@@ -283,39 +289,6 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 	return opened, err
 }
 
-var attachedField = (*v1.SealedBody)(nil).ProtoReflect().Descriptor().Fields().ByName("attached").Number()
-
-// parseSealed returns nil unless a body is encrypted. The field Attached, which has nearly all bytes, is not copied.
-func parseSealed(body []byte) *v1.SealedBody {
-	// The first field has the tag 0x0a and 32 bytes, which spares most plaintext the decoding.
-	if !bytes.HasPrefix(body, []byte{0x0a, 32}) {
-		return nil
-	}
-
-	sealed := &v1.SealedBody{}
-	merge := proto.UnmarshalOptions{Merge: true}.Unmarshal
-	merged := 0
-	for at := 0; at < len(body); {
-		number, kind, size := protowire.ConsumeField(body[at:])
-		if size < 0 {
-			return nil
-		}
-		if number == attachedField && kind == protowire.BytesType {
-			if merge(body[merged:at], sealed) != nil {
-				return nil
-			}
-			_, _, tagSize := protowire.ConsumeTag(body[at:])
-			sealed.Attached, _ = protowire.ConsumeBytes(body[at+tagSize:])
-			merged = at + size
-		}
-		at += size
-	}
-	if merge(body[merged:], sealed) != nil {
-		return nil
-	}
-	return sealed
-}
-
 // withRoster runs a check, and repeats it with a fresh roster if a change of members or a restore could explain its
 // refusal.
 func (r *Reader) withRoster(
@@ -394,7 +367,7 @@ const guestRecheck = 10 * time.Second
 
 // isCertifiedGuest takes a failed lookup for a no, so that the message is still delivered.
 func (r *Reader) isCertifiedGuest(ctx context.Context, user string, s *session) bool {
-	if r.keys.root != nil && s.certifiedAs == "" && time.Since(s.lookedUpAt) >= guestRecheck {
+	if s.certifiedAs == "" && time.Since(s.lookedUpAt) >= guestRecheck {
 		if c, err := r.keys.fetchCertificate(ctx, s.fingerprint); err == nil {
 			s.certifiedAs = c.User
 		}
@@ -447,10 +420,12 @@ func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal
 	return ""
 }
 
-// open decrypts a Megolm message, unless it is the head that the previous message of a run has carried.
-func (s *session) open(ciphertext []byte, known olm.Verified) (*decrypted, Refusal) {
-	if s.head != nil && bytes.Equal(s.head.ciphertext, ciphertext) {
-		return s.head, ""
+// openMegolm decrypts a Megolm message, unless it is a head that a recent message of the session has carried.
+func (r *Reader) openMegolm(s *session, ciphertext []byte, known olm.Verified) (*decrypted, Refusal) {
+	for _, head := range slices.Backward(r.heads) {
+		if head.inbound == s.Inbound && bytes.Equal(head.ciphertext, ciphertext) {
+			return head, ""
+		}
 	}
 	plaintext, index, err := s.Decrypt(ciphertext, known)
 	if errors.Is(err, olm.ErrEarlier) {
@@ -458,18 +433,20 @@ func (s *session) open(ciphertext []byte, known olm.Verified) (*decrypted, Refus
 	} else if err != nil {
 		return nil, Forged
 	}
-	opened := &decrypted{ciphertext, signed.Sum(ciphertext), index, &v1.SealedContent{}}
+	opened := &decrypted{sum: signed.Sum(ciphertext), index: index, content: &v1.SealedContent{}}
 	if proto.Unmarshal(plaintext, opened.content) != nil {
 		return nil, Misbound
 	}
 	if opened.content.Run != nil && len(ciphertext) <= headBytesMax {
-		s.head = opened
+		opened.inbound = s.Inbound
+		opened.ciphertext = bytes.Clone(ciphertext)
+		r.heads = append(r.heads[max(0, len(r.heads)+1-headsMax):], opened)
 	}
 	return opened, ""
 }
 
 func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
-	opened, refusal := s.open(sealed.Ciphertext, e.early.verifiedMegolm())
+	opened, refusal := r.openMegolm(s, sealed.Ciphertext, e.early.verifiedMegolm())
 	if refusal != "" {
 		return nil, refusal
 	}

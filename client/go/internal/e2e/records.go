@@ -267,7 +267,7 @@ type userRecords struct {
 	met userPin
 	// compared has the key that a person has verified, or has given to `user add`.
 	compared userPin
-	// unproven is a key that has replaced a known one on a device without a root. Any key can sign such a change.
+	// unproven is a key that a release up to 0.4.0 has taken in place of a known one, without a root to check the change.
 	unproven [32]byte
 	replaced replacedKey
 	// invitationKey belongs to the invitation that the device has made for the user, and is nil without one.

@@ -65,7 +65,7 @@ func (p *pins) copyForRestoredCluster(original *pinfile.Store) *pinfile.Store {
 		// Another program may have made the copy first.
 		if err := original.CopyTo(dir); err != nil && !mayExist(dir) {
 			fault.Warn("NOT_SAVED", "the pins of a restored cluster stay in memory", "error", err)
-			return pinfile.NewReadOnly(original.Dir(), p.seed)
+			return pinfile.NewReadOnly(original.Dir(), p.seed, err)
 		}
 	}
 	return pinfile.New(dir, p.seed)

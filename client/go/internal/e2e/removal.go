@@ -34,3 +34,13 @@ func (k *Keys) NoteRemoval(room string, membership hash) error {
 		putRoom(r, room, pin)
 	})
 }
+
+// CheckRemovalSaved fails if a person's key store has kept a removal only in memory. The device would then encrypt for
+// that member again after a restore. Other devices are not expected to have a disk that they can write.
+func (k *Keys) CheckRemovalSaved() error {
+	store, err := k.pins.open()
+	if err != nil || !k.isPerson() {
+		return err
+	}
+	return failure(store, store.Unwritable())
+}

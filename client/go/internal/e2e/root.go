@@ -1,203 +1,84 @@
 package e2e
 
-// This file fetches certificates, and decides with which key a user is added to a room.
+// This file finds the root to which all certificates must lead.
 
 import (
-	"cmp"
 	"context"
-	"errors"
 
 	"unibus/internal/fault"
-	"unibus/internal/signed"
+	"unibus/internal/pinfile"
 	v1 "unibus/v1"
 )
 
-// ErrNotCertified is the cause of every refusal for a missing certificate.
-var ErrNotCertified = errors.New("not certified")
+// rootRecord is the name of the record in the pins.
+const rootRecord = "root"
 
-// Root returns the fingerprint of the root in the credentials, or nil if they have none.
-func (k *Keys) Root() []byte {
-	if k.root == nil {
-		return nil
+// FindRoot returns the root of the credentials, or else the one that this device has adopted. Without either, it adopts
+// the cluster's. It returns nil if the cluster has none, and then asks again at the next call.
+func (k *Keys) FindRoot(ctx context.Context) (*hash, error) {
+	if root := k.knownRoot.Load(); root != nil {
+		return root, nil
 	}
-	return k.root[:]
+
+	var kept *[32]byte
+	err := k.pins.read(func(r *pinfile.Records) { r.Get(rootRecord, &kept) })
+	if err == nil && kept == nil {
+		kept, err = k.adoptRoot(ctx)
+	}
+	if err != nil || kept == nil {
+		return nil, err
+	}
+	k.knownRoot.CompareAndSwap(nil, (*hash)(kept))
+	return k.knownRoot.Load(), nil
 }
 
-// certificate is the verified answer about one key. It has no User if the key is not certified.
-type certificate struct {
-	signed.Certified
-	// clusterRoot is unsigned, and serves only to explain a refusal.
-	clusterRoot *v1.ClusterRoot
-}
-
-func (k *Keys) fetchCertificate(ctx context.Context, key hash) (certificate, error) {
-	request := &v1.GetCertificatesRequest{Root: k.Root(), KeyFingerprint: key[:]}
-	answer, err := v1.NewTrustServiceClient(k.conn).GetCertificates(ctx, request)
+// adoptRoot pins the root that a node reports, unless another program of this device has pinned one meanwhile. It returns
+// the pinned root, or nil.
+func (k *Keys) adoptRoot(ctx context.Context) (kept *[32]byte, err error) {
+	answer, err := v1.NewTrustServiceClient(k.conn).GetCertificates(ctx, &v1.GetCertificatesRequest{})
 	if err != nil {
-		return certificate{}, fault.Harmless(err)
+		return nil, fault.Harmless(err)
 	}
-	return k.verifyCertificate(ctx, key, answer)
-}
+	if answer.Root == nil {
+		return nil, nil
+	}
+	reported := answer.Root.Fingerprint
+	if len(reported) != len(hash{}) {
+		const problem = "adopt the cluster's root: found a fingerprint of %d bytes, expected 32"
+		return nil, fault.New(fault.VersionSkew, problem, len(reported))
+	}
 
-func (k *Keys) verifyCertificate(ctx context.Context, key hash, answer *v1.GetCertificatesResponse) (certificate, error) {
-	if err := k.noticeEnds(ctx, answer.GetRoot().GetKeyEnds()); err != nil {
-		return certificate{}, err
-	}
-	paths, err := k.unendedPaths(ctx, answer.GetPaths())
-	if err != nil {
-		return certificate{}, fault.Harmless(err)
-	}
-	certified, err := k.cluster.Certificates(*k.root, key, paths)
-	if err != nil && !errors.Is(err, signed.ErrMissing) {
-		const problem = "certificates of the key %x: %v, so " + fault.PhraseNodeLies + "; nothing was signed or sent"
-		const remedy = "use another node, and ask an admin of the cluster to run `unibusctl status` and to check this one"
-		return certificate{}, fault.Advise(fault.New(fault.Corrupt, problem, key, err), remedy)
-	}
-	return certificate{certified, answer.GetRoot()}, nil
-}
-
-func notCertified(problem, remedy string) error {
-	return fault.Because(fault.Advise(fault.New(fault.Forbidden, "%s", problem), remedy), ErrNotCertified)
-}
-
-// checkSameRoot refuses a cluster that reports another root. The error leaves that root out, so that nobody adopts it
-// from a node.
-func (k *Keys) checkSameRoot(c certificate) error {
-	const problem = "the root of these credentials is not certified in this cluster, which reports "
-	switch {
-	case c.clusterRoot == nil:
-		return notCertified(problem+"no root", "if a restore has lost it, an admin must run `unibusctl trust init` "+
-			"with the root's bundle as --out; otherwise these credentials belong to another cluster")
-	case signed.HashOf(c.clusterRoot.Fingerprint) != *k.root:
-		return notCertified(problem+"another root", "ask an admin of the cluster for its fingerprint, and run `unibusctl "+
-			"trust root FINGERPRINT --replace`; a service needs a new bundle, or that fingerprint in UNIBUS_TRUST_ROOT")
-	}
-	return nil
-}
-
-// refuse returns the error for a certificate that lacks something, unless the cause is another root.
-func (k *Keys) refuse(c certificate, problem, remedy string) error {
-	if err := k.checkSameRoot(c); err != nil {
-		return err
-	}
-	return notCertified(problem, remedy)
-}
-
-// SpareAdmin returns the name of the root if a new room of this user is to have it as an admin, or else "".
-func (k *Keys) SpareAdmin(ctx context.Context, subject string) (string, error) {
-	if k.root == nil || *k.root == k.ownKey() || signed.IsForAnswers(subject) {
-		return "", nil
-	}
-	c, err := k.fetchCertificate(ctx, *k.root)
-	if err == nil {
-		err = k.checkSameRoot(c)
-	}
-	switch {
-	case err != nil:
-		return "", err
-	case c.User == "":
-		return "", fault.New(fault.Corrupt, "a node reports the root %x, but not its certificate, so it lies", *k.root)
-	case !c.IsSpareAdmin:
-		return "", nil
-	}
-	return c.User, nil
-}
-
-func (k *Keys) ownKey() hash { return signed.Sum(k.identity.UserKey) }
-
-// Fingerprint returns the key with which to add a user to a room. With a root, the key was compared, is certified, or
-// has accepted this device's invitation. Without one, the nodes' word counts for a user whom the device does not know.
-func (k *Keys) Fingerprint(ctx context.Context, user string) (hash, error) {
-	pin, err := k.loadUser(user)
-	err = cmp.Or(err, k.exchangeEnds())
-	wasInvited := pin.invitationKey != nil
-	switch {
-	case err != nil:
-		return hash{}, err
-	case user == k.identity.Device.User:
-		return k.ownKey(), nil
-	case pin.compared.Fingerprint != hash{} && !k.hasEndedForGood(pin.known):
-		return pin.known, nil
-	case k.root == nil && pin.known != hash{}:
-		if pin.unproven == pin.known {
-			const problem = "%s has a new key, and without a root this device cannot tell whether an admin has made " +
-				"that change; nothing was signed"
-			return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), verifyRemedy(user))
+	err = k.pins.change(func(r *pinfile.Records) {
+		if !r.Get(rootRecord, &kept) {
+			kept = (*[32]byte)(reported)
+			r.Put(rootRecord, kept)
 		}
-		return pin.known, nil
-	case k.root == nil && wasInvited:
-		return k.invitedKey(ctx, user, pin)
-	}
-
-	shown, err := v1.NewDeviceServiceClient(k.conn).GetDeviceList(ctx, &v1.GetDeviceListRequest{User: user})
-	key := signed.Sum(shown.GetUserKey())
-	if err == nil && k.root != nil {
-		err = k.checkCertified(ctx, user, key, pin)
-	}
-	if errors.Is(err, ErrNotCertified) && wasInvited {
-		return k.invitedKey(ctx, user, pin)
-	}
-	return key, err
+	})
+	return kept, err
 }
 
-// invitedKey returns the key that has accepted the invitation which unibusctl has made on this device.
-func (k *Keys) invitedKey(ctx context.Context, user string, pin loadedPin) (hash, error) {
-	answer, err := v1.NewInvitationServiceClient(k.conn).GetInvitation(ctx, &v1.GetInvitationRequest{User: user})
-	if err != nil {
-		return hash{}, err
-	}
-	invitation := signed.Sum(pin.invitationKey[:])
-	key, err := k.cluster.AcceptedKey(answer.Invitation.GetAcceptance(), user, invitation)
-	if err != nil {
-		const problem = "%s " + fault.PhraseInvitationPending + " that this device made, so nothing was signed"
-		remedy := "if they have become a user in another way, " + verifyRemedy(user)
-		return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), remedy)
-	}
-	return key, nil
-}
-
-// checkCertified refuses a key that is not certified for a user. A node can hide the end of a replaced key, so the key
-// takes the place of a known one only if an admin has signed the change, or the known key's end.
-func (k *Keys) checkCertified(ctx context.Context, user string, key hash, pin loadedPin) error {
-	c, err := k.fetchCertificate(ctx, key)
-	switch {
+// root is FindRoot for a step that cannot do without one.
+func (k *Keys) root(ctx context.Context) (hash, error) {
+	switch root, err := k.FindRoot(ctx); {
 	case err != nil:
-		return err
-	case c.User != user:
-		return k.refuse(c, "the key that the nodes report for "+user+" is not certified, so nothing was signed",
-			"an admin of the cluster must confirm the key's fingerprint with "+user+", and run: unibusctl trust init")
-	case pin.known == hash{} || pin.known == key || k.hasEndedForGood(pin.known):
-		return nil
+		return hash{}, err
+	case root == nil:
+		return hash{}, noRoot("")
+	default:
+		return *root, nil
 	}
-
-	answer, err := v1.NewUserServiceClient(k.conn).GetUser(ctx, &v1.GetUserRequest{Handle: user})
-	if err != nil {
-		return err
-	}
-	change := k.keyChange(answer.User)
-	if change.GetUser() != user || signed.Sum(change.UserKey) != key || change.CreatedMs < pin.replaced.AtMs {
-		err := deviceLie(user, "their key differs from the one that was seen before, and no admin has signed the change")
-		return fault.Advise(fault.Of(err), verifyRemedy(user))
-	}
-	return k.checkSigner(ctx, change, answer.User.KeyChange.Actor)
 }
 
-// checkChange refuses a new key that a room's admin has signed, unless the key or the signer of the change is certified.
-func (k *Keys) checkChange(ctx context.Context, change *v1.KeyChange, signer *v1.ActorProof) error {
-	c, err := k.fetchCertificate(ctx, signed.Sum(change.UserKey))
-	if err != nil || c.User == change.User {
-		return err
+// rootFor is FindRoot for the use of a room. Only an unsigned plaintext room can do without a root.
+func (k *Keys) rootFor(ctx context.Context, subject string, policy *v1.RoomPolicy) (*hash, error) {
+	root, err := k.FindRoot(ctx)
+	if err == nil && root == nil && (policy.GetEncrypt() || policy.GetSign()) {
+		return nil, noRoot(subject + ": ")
 	}
-	return k.checkSigner(ctx, change, signer)
+	return root, err
 }
 
-// checkSigner refuses a verified change of a user's key, unless its signer is a certified admin.
-func (k *Keys) checkSigner(ctx context.Context, change *v1.KeyChange, signer *v1.ActorProof) error {
-	c, err := k.fetchCertificate(ctx, signed.Sum(signer.UserKey))
-	if err != nil || c.IsAdmin && c.User == change.ActorUser {
-		return err
-	}
-	return k.refuse(c, "the key of "+change.User+" was replaced by "+change.ActorUser+", who is not certified as an admin",
-		"a certified admin must run `unibusctl trust init`, or replace the key again with `unibusctl user rekey`; "+
-			"after a replacement of the root, a bundle needs `unibusctl service refresh FILE`")
+func noRoot(prefix string) error {
+	const problem = "the cluster has no root of trust, so every key " + fault.PhraseNotCertified + "; nothing was changed"
+	return notCertified(prefix+problem, "an admin of the cluster must run: unibusctl trust init")
 }

@@ -290,7 +290,7 @@ func (r *roster) checkActor(entry *v1.RosterEntry, e *v1.RosterEvent) error {
 		return errors.New("it follows the removal of the room")
 	case signed.HashOf(e.PreviousHash) != r.head().hash:
 		return errors.New("it does not follow the event before it")
-	case entry.Sequence <= r.head().sequence:
+	case entry.Sequence <= r.head().sequence && !joinsWithCreation(entry, e):
 		return errors.New("it stands before the event that it follows")
 	case e.Invitation != nil:
 		return r.checkInvitation(entry, e)
@@ -300,6 +300,12 @@ func (r *roster) checkActor(entry *v1.RosterEntry, e *v1.RosterEvent) error {
 		return errors.New("it is not signed by an admin")
 	}
 	return nil
+}
+
+// joinsWithCreation reports whether an event has added the spare admin in the step that created the room. Such an event
+// has no place on the timeline.
+func joinsWithCreation(entry *v1.RosterEntry, e *v1.RosterEvent) bool {
+	return entry.Sequence == 0 && e.Height == 1 && e.Op == v1.RosterOp_ROSTER_OP_ADD
 }
 
 func (r *roster) checkInvitation(entry *v1.RosterEntry, e *v1.RosterEvent) error {

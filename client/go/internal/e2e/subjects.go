@@ -27,20 +27,14 @@ type claim struct {
 
 func (c claim) isEncrypted() bool { return c.roster != nil && c.roster.policy.Encrypt }
 
-// pinsRoom reports whether this device has pinned a room under its subject. Unreadable pins count as none.
-func (k *Keys) pinsRoom(subject, id string) bool {
-	pin, err := k.pins.loadSubject(subject)
-	return err == nil && pin.room == id
-}
-
 func (k *Keys) pinSubject(ctx context.Context, c claim) error {
 	for range AttemptsMax {
 		before, err := k.pins.loadSubject(c.subject)
 		if err != nil {
 			return err
 		}
-		if before.former != nil && !c.isEncrypted() && (before.room == "" || before.isSigned) {
-			if err := k.checkPlaintext(ctx, c, before.former.lineage()); err != nil {
+		if before.former != nil && (before.room == "" || before.isSigned) {
+			if err := k.checkAfterEncrypted(ctx, c, before.former.lineage()); err != nil {
 				return err
 			}
 		}
@@ -123,10 +117,10 @@ func (k *Keys) checkSubject(ctx context.Context, c claim, pin subjectPin) error 
 	switch {
 	case c.roster == nil && proven != nil && (proven.policy.Encrypt || proven.policy.Sign):
 		return redirected(c.subject, pin, c.id)
-	case pin.isSigned || c.isEncrypted():
+	case pin.isSigned:
 		return nil
 	}
-	return k.checkPlaintext(ctx, c, known.Lineage)
+	return k.checkAfterEncrypted(ctx, c, known.Lineage)
 }
 
 // prove returns a room's roster, or nil if nodes show none that is valid.
@@ -146,7 +140,7 @@ func (k *Keys) isSuccessor(ctx context.Context, subject string, r *roster, earli
 		return false, nil
 	case slices.Contains(earlier.Admins, r.creator):
 		return true, nil
-	case k.root == nil || k.isPerson():
+	case k.isPerson():
 		return false, nil
 	}
 	created, err := k.fetchCreation(ctx, subject, r.room)
@@ -173,8 +167,45 @@ func (k *Keys) isReplaced(ctx context.Context, c claim, pin roomPin) (bool, erro
 	return len(pin.Anchors) > 0 && len(pin.Anchors.release(notices)) == 0, err
 }
 
+// checkAfterEncrypted checks a room under the subject of a removed encrypted room, which anybody may take.
+func (k *Keys) checkAfterEncrypted(ctx context.Context, c claim, former lineage) error {
+	switch {
+	case !c.isEncrypted():
+		return k.checkPlaintext(ctx, c, former)
+	case !k.isPerson() || k.trust.pinsSubject(c.subject):
+		// The room has passed a stricter check already.
+		return nil
+	}
+
+	created, err := k.fetchCreation(ctx, c.subject, c.id)
+	if err != nil {
+		return err
+	}
+	if created.hash != c.roster.events[0].hash {
+		return roomLie(c.subject, "is shown with two different creations")
+	}
+	v, err := k.judgeCreator(ctx, created)
+	if err != nil || v.maySucceed(former) {
+		return err
+	}
+	if isBack, err := k.isBackAfterRestore(ctx, created, former); isBack || err != nil {
+		return err
+	}
+	return v.checkAdoption()
+}
+
+// isBackAfterRestore reports whether a restore has lost an encrypted room, and has brought back the one before it.
+func (k *Keys) isBackAfterRestore(ctx context.Context, created *creation, lost lineage) (bool, error) {
+	if created.CreatedMs > lost.CreatedMs {
+		return false, nil
+	}
+	notices, err := k.notices(ctx)
+	hasLost := func(notice *v1.RestoreNotice) bool { return isInPeriod(notice, lost.CreatedMs) }
+	return slices.ContainsFunc(notices, hasLost), err
+}
+
 // checkPlaintext refuses a plaintext room in the place of an encrypted one, unless this user or an admin of that room
-// has created it. Anybody may take the subject of a removed room.
+// has created it.
 func (k *Keys) checkPlaintext(ctx context.Context, c claim, former lineage) error {
 	created, err := k.fetchCreation(ctx, c.subject, c.id)
 	switch {
@@ -185,10 +216,7 @@ func (k *Keys) checkPlaintext(ctx context.Context, c claim, former lineage) erro
 	case created.Policy.Encrypt:
 		return roomLie(c.subject, "was created encrypted, but is reported as plaintext")
 	case created.CreatedMs <= former.CreatedMs:
-		// A restore that has lost the encrypted room brings back the one before it.
-		notices, err := k.notices(ctx)
-		hasLost := func(notice *v1.RestoreNotice) bool { return isInPeriod(notice, former.CreatedMs) }
-		if err != nil || slices.ContainsFunc(notices, hasLost) {
+		if isBack, err := k.isBackAfterRestore(ctx, created, former); isBack || err != nil {
 			return err
 		}
 	case created.creator() == k.ownKey() || slices.Contains(former.Admins, created.creator()):

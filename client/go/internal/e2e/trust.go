@@ -15,9 +15,7 @@ const (
 	trustFormat = "unibus.trust.v1"
 	trustRemedy = fault.PhraseNodeLies + ", or the trust file is out of date, for example after a restore; only " +
 		"if an admin confirms the change, and has removed again any members and devices that it brought back, " +
-		"make a new one as this user with " +
-		"`unibusctl trust export --forget-pins --out FILE`, and name it in UNIBUS_TRUST_FILE"
-	// A new export would keep the rule.
+		"run `unibusctl service refresh FILE` for a bundle, or delete \"rooms\" and \"users\" from a trust file"
 	ruleRemedy = "ask an admin whether the room is genuine; if it is, have it created again as the rule demands, or " +
 		`change the rule under "encrypted" in the trust file`
 )
@@ -67,7 +65,7 @@ func ParseTrust(text *string) (*Trust, error) {
 	}
 	if !isValid {
 		err := fault.New(fault.Invalid, "trust file: found other text, expected JSON of the format %s", trustFormat)
-		return nil, fault.Advise(err, "correct it, or restore it from a copy; a new one from `unibusctl trust export` lacks its pins and rules")
+		return nil, fault.Advise(err, "correct it, or restore it from a copy")
 	}
 	return trust, nil
 }

@@ -11,7 +11,6 @@ import (
 	"unibus/internal/fault"
 	"unibus/internal/pinfile"
 	"unibus/internal/signed"
-	v1 "unibus/v1"
 )
 
 // withGoPins moves alice to a key store with the pins that release 0.4.0 has written for another room of the same id.
@@ -39,7 +38,7 @@ func TestThePinsOfAnEarlierGoProgramStayInForce(t *testing.T) {
 	if _, err := w.alice.refresh(t.Context(), roomID, nil); !errors.Is(err, fault.Corrupt) {
 		t.Errorf("another creation: found %v, expected CORRUPT", err)
 	}
-	if _, err := w.alice.Resolve(t.Context(), subject, &v1.Room{RoomId: []byte(roomID)}); !errors.Is(err, fault.Corrupt) {
+	if err := w.alice.pinSubject(t.Context(), claim{subject: subject, id: roomID}); !errors.Is(err, fault.Corrupt) {
 		t.Errorf("a plaintext room: found %v, expected CORRUPT", err)
 	}
 	if key := must(w.alice.knownKey("bob")); key[0] != 0x58 {
@@ -48,7 +47,6 @@ func TestThePinsOfAnEarlierGoProgramStayInForce(t *testing.T) {
 	if basis := must(w.alice.loadBases(roomID)).OfKey("limit"); basis != RankAfter(9) {
 		t.Errorf("limit: found the basis %q", basis)
 	}
-	w.alice.root = &hash{1}
 	if err := w.alice.exchangeEnds(); err != nil || !w.alice.ended()[signed.IDOf(hash{7})].IsPermanent() {
 		t.Errorf("ends: found %v and %v", w.alice.ended(), err)
 	}

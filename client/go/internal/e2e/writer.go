@@ -108,7 +108,7 @@ func (w *Writer) Seal(drafts ...Draft) ([]SealedMessage, error) {
 			bodies = []*v1.SealedBody{sealAlone(content, group[0], buffer)}
 		} else {
 			key := signed.Random(chacha20poly1305.KeySize)
-			content.Run, bodies = sealRun(key, signed.Random(len(group)*saltBytes), group)
+			content.Run, bodies = sealRun(key, signed.Random(len(group)*saltBytes), group, buffer)
 		}
 
 		index := w.session.Index()

@@ -20,6 +20,7 @@ const (
 	PhraseNodeLies          = "a node lies"
 	PhraseInvitationPending = "has not accepted the invitation"
 	PhraseWasEncrypted      = "this device knew the subject as encrypted"
+	PhraseNotCertified      = "lacks a certificate"
 	PhrasePartsLost         = "the room no longer has all its parts"
 )
 

@@ -28,13 +28,14 @@ const (
 	draftName = "draft"
 )
 
-// trees has the root page for each kind of record. The kind is the part of a name before the slash.
+// trees has the root page for each kind of record. The kind is the part of a name before the slash. It includes the kinds
+// that this SDK does not use, because splitting a page moves them too.
 var trees = map[string]string{
 	"roster": "rooms", "accepted": "rooms",
 	"room": "subjects", "signed": "subjects", "former": "subjects",
 	"user": "users", "compared": "users", "unproven": "users", "replaced": "users", "invited": "users",
-	"values":     "values",
-	"ended-keys": "device", "imported": "device",
+	"values": "values",
+	"root":   "device", "ended-keys": "device", "imported": "device",
 }
 
 // ErrDamaged is the cause if a page or a record cannot be decoded.

@@ -37,8 +37,9 @@ type Store struct {
 	dir    string
 	cipher cipher.AEAD
 
-	mu         sync.Mutex
-	isReadOnly bool
+	mu sync.Mutex
+	// unwritable is the reason why the folder cannot be changed, or nil.
+	unwritable error
 	// memory has the JSON of each changed record, and nil for a removed one.
 	memory map[string][]byte
 }
@@ -49,14 +50,21 @@ func New(dir string, seed []byte) *Store {
 	key.Write([]byte("unibus/store/v1"))
 	// The only error is a key of another length.
 	aead, _ := chacha20poly1305.NewX(key.Sum(nil))
-	return &Store{dir: dir, cipher: aead, isReadOnly: dir == "", memory: map[string][]byte{}}
+	return &Store{dir: dir, cipher: aead, memory: map[string][]byte{}}
 }
 
-// NewReadOnly returns a store that never changes its folder.
-func NewReadOnly(dir string, seed []byte) *Store {
+// NewReadOnly returns a store that never changes its folder, for the reason why.
+func NewReadOnly(dir string, seed []byte, why error) *Store {
 	s := New(dir, seed)
-	s.isReadOnly = true
+	s.unwritable = why
 	return s
+}
+
+// Unwritable returns the reason why the changes of a store with a folder stay in memory, or nil.
+func (s *Store) Unwritable() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.unwritable
 }
 
 // Dir returns the folder, which is empty for a store in memory.
@@ -95,13 +103,13 @@ func (s *Store) lock(isChange bool) (*os.File, error) {
 	if s.dir == "" {
 		return nil, nil
 	}
-	if isChange && !s.isReadOnly {
+	if isChange && s.unwritable == nil {
 		file, err := createLock(s.dir)
 		if err == nil {
 			return waitForLock(file, syscall.LOCK_EX)
 		}
 		fault.Warn("NOT_SAVED", "pins stay in memory, because their directory is not writable", "error", err)
-		s.isReadOnly = true
+		s.unwritable = err
 	}
 
 	file, err := os.Open(filepath.Join(s.dir, lockName))
@@ -240,7 +248,7 @@ func (r *Records) Commit() {
 	if r.err != nil || len(r.changes) == 0 {
 		return
 	}
-	if r.store.isReadOnly {
+	if r.store.dir == "" || r.store.unwritable != nil {
 		maps.Copy(r.store.memory, r.changes)
 		return
 	}

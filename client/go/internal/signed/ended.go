@@ -146,11 +146,13 @@ func (k EndedKeys) entitlesSigner(proof *v1.KeyEndProof) bool {
 //
 // An end counts if its signer was an admin according to the known ends, even if the signer's own end is among the new
 // ones. So an admin's ends outlast that admin, and a thief can sign none once the theft is known. The signer may also
-// be an admin again only by one of the new ends.
+// be an admin again only by one of the new ends. An end of the signer's own user key never counts: a later one with a
+// smaller extent would undo that key's revocation.
 func (c Cluster) LearnEnds(root Hash, known EndedKeys, proofs []*v1.KeyEndProof) EndedKeys {
 	pending := map[*v1.KeyEndProof]*v1.KeyEnd{}
 	for _, proof := range proofs {
-		if end := c.keyEnd(root, proof); end != nil {
+		signer, _ := SignerIDs(proof.GetIssuer())
+		if end := c.keyEnd(root, proof); end != nil && KeyID(end.KeyId) != signer {
 			pending[proof] = end
 		}
 	}

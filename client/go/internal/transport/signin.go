@@ -102,7 +102,7 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 		IssuedMs:    challenge.NowMs,
 		ExpiresMs:   challenge.NowMs + lifetimeMs,
 		NodeId:      challenge.NodeId,
-		ClientLevel: feature.Client,
+		ClientLevel: feature.Feature,
 	}, c.identity.Signer)}
 	if isFirst {
 		bundle := c.identity.Proof(cluster).Bundle

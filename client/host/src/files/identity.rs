@@ -44,7 +44,6 @@ pub struct Identity {
     proof: Proof,
     root: Option<Root>,
     ended_keys: EndedKeys,
-    refuses_uncertified: bool,
 }
 
 /// The proof that a device belongs to its user.
@@ -140,7 +139,6 @@ impl Identity {
             proof: Proof::Key(user),
             root: None,
             ended_keys: EndedKeys::default(),
-            refuses_uncertified: false,
         }
     }
 
@@ -163,7 +161,8 @@ impl Identity {
         Some(device)
     }
 
-    /// Returns the root of trust against which this identity's clients verify certificates.
+    /// Returns the root of trust against which this identity's clients verify certificates. Without one, they adopt the
+    /// cluster's root at their first use.
     pub fn root(&self) -> Option<Root> {
         self.root
     }
@@ -189,20 +188,6 @@ impl Identity {
         self
     }
 
-    /// Returns whether a person's device refuses a room whose creator is not certified, instead of warning of it.
-    #[doc(hidden)]
-    pub fn refuses_uncertified(&self) -> bool {
-        self.refuses_uncertified
-    }
-
-    /// Sets [`refuses_uncertified`](Self::refuses_uncertified). An identity file does not store it: see
-    /// [`Root::save_refusal_beside`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn refusing_uncertified(self, refuses_uncertified: bool) -> Self {
-        Self { refuses_uncertified, ..self }
-    }
-
     /// Returns the user's private key, if this device has it.
     pub fn user_signer(&self) -> Option<&SigningKey> {
         match &self.proof {
@@ -220,7 +205,7 @@ impl Identity {
     /// Like [`load`](Self::load), but calls `passphrase` if the file is encrypted.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
         let identity = Self::parse(path, &read_text_file(path, true)?, passphrase)?;
-        Ok(identity.with_root(Root::load_beside(path)?).refusing_uncertified(Root::has_refusal_beside(path)?))
+        Ok(identity.with_root(Root::load_beside(path)?))
     }
 
     /// Parses the text of an identity file, and calls `passphrase` if the text is encrypted. `path` is used only in
@@ -270,7 +255,6 @@ impl Identity {
             proof,
             root: None,
             ended_keys: EndedKeys::default(),
-            refuses_uncertified: false,
         })
     }
 

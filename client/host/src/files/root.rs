@@ -8,8 +8,8 @@ use std::str::FromStr;
 use super::{FileError, Identity, PUBLIC_MODE, read_text_file, rewrite, sibling_path};
 use unibus_proto::signed::sha256;
 
-/// The fingerprint (SHA-256) of the root's user key, to which all certificates lead. It is not secret, but a client
-/// must never accept it from a node.
+/// The fingerprint (SHA-256) of the root's user key, to which all certificates lead. It is not secret, but whoever
+/// can change it decides which keys a client trusts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Root(pub [u8; 32]);
 
@@ -38,29 +38,6 @@ impl Root {
         let path = root_path(identity);
         rewrite(&path, format!("{self}\n").as_bytes(), PUBLIC_MODE).map_err(|error| FileError::Io { path, error })
     }
-
-    /// Returns whether the file `NAME.certified-only` is next to an identity file. It makes a person's device refuse
-    /// the rooms whose creators are not certified. The `.root` file cannot say so, because earlier releases read it too.
-    #[doc(hidden)]
-    pub fn has_refusal_beside(identity: &Path) -> Result<bool, FileError> {
-        let path = refusal_path(identity);
-        path.try_exists().map_err(|error| FileError::Io { path, error })
-    }
-
-    /// Writes the file `NAME.certified-only` next to an identity file, and returns its path.
-    #[doc(hidden)]
-    pub fn save_refusal_beside(identity: &Path) -> Result<PathBuf, FileError> {
-        const TEXT: &str = "While this file exists, unibus refuses rooms whose creators the root has not certified.\n";
-        let path = refusal_path(identity);
-        match rewrite(&path, TEXT.as_bytes(), PUBLIC_MODE) {
-            Ok(()) => Ok(path),
-            Err(error) => Err(FileError::Io { path, error }),
-        }
-    }
-}
-
-fn refusal_path(identity: &Path) -> PathBuf {
-    sibling_path(identity, "certified-only")
 }
 
 impl fmt::Display for Root {

@@ -99,8 +99,8 @@ class TestCluster:
     """A cluster of one node in a temporary directory. It ends with `close`, and with this process at the latest.
 
     The program is `$UNIBUS_TEST_NODE`, or else `unibus-node` on the PATH. `dev_options` are options of
-    `unibus-node dev`, such as `--root`. With `home`, the cluster keeps its folder `dev` and its admin's profile `dev` in
-    that home directory, so that a test can run `unibusctl` with it. The caller removes it.
+    `unibus-node dev`, in place of `--shards 1`. With `home`, the cluster keeps its folder `dev` and its admin's
+    profile `dev` in that home directory, so that a test can run `unibusctl` with it. The caller removes it.
     """
 
     # Without this, pytest would look for tests in the class.
@@ -195,7 +195,10 @@ os.register_at_fork(after_in_child=_disown_clusters)
 
 @final
 class Sandbox:
-    """The users and subjects of one test. Its users are ordinary members, who see no room of another test."""
+    """The users and subjects of one test.
+
+    Its users are services with the grant `create PREFIX.>`, and see no room of another test.
+    """
 
     def __init__(self, cluster: TestCluster) -> None:
         self.prefix = f"t{secrets.token_hex(6)}"

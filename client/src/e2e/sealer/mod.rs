@@ -103,7 +103,8 @@ impl Sealer {
 
     fn of(client: Client, keys: KeyStore, trust: Trust) -> Self {
         let writers = Arc::<WritingKeyrings>::default();
-        let verifier = Verifier::new(client.clone(), keys, trust, writers.clone());
+        let verifier = Verifier::new(client, keys, trust, writers.clone());
+        let client = verifier.client().clone();
         let backup = Arc::new(RoomKeyBackup::new(verifier.clone()));
         let keyrings = Arc::new(Keyrings::new(verifier.clone(), backup.clone(), writers));
         let state = SealerState::shared(&verifier, &backup, &keyrings);

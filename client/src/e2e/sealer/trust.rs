@@ -5,9 +5,9 @@
 use unibus_host::files::{InvitationToken, PublicCard, Root};
 use unibus_macros::compiled_once;
 use unibus_proto::ended::EndedKeys;
-use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{Room, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy};
+use unibus_proto::v1::{Room, RoomInvitation, RoomInvitationProof, RoomMember, RoomPolicy, RosterEntry};
 use unibus_trust::{Acquaintance, ReplacedKey};
 
 use super::Sealer;
@@ -55,21 +55,20 @@ impl Sealer {
         self.verifier.replaced_keys().await
     }
 
-    /// Fetches the last change of a user's key, if an admin has signed one.
+    /// Fetches the last change of a user's key, if a certified admin has signed one.
     #[doc(hidden)]
     pub async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
         self.verifier.replaced_key(user).await
     }
 
-    /// Returns the fingerprint of the key under which `user` is added to a room: the key that this device
-    /// [knows](Self::known), or else the key that has accepted this device's invitation.
+    /// Returns the fingerprint of the key under which `user` is added to a room. The key must be verified on this
+    /// device, certified, or invited by this device, or else the error is `FORBIDDEN`.
     #[doc(hidden)]
-    pub async fn fingerprint_of(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
+    pub async fn fingerprint_of(&self, user: &Handle) -> Result<[u8; 32], Error> {
         self.verifier.fingerprint_of(user).await
     }
 
-    /// Deletes the unused invitation of a user. With a root, it also signs the end of the token's key. Needs the
-    /// cluster's admin role.
+    /// Deletes the unused invitation of a user, and signs the end of the token's key. Needs the cluster's admin role.
     pub async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
         self.verifier.withdraw_invitation(user).await
     }
@@ -98,14 +97,36 @@ impl Sealer {
         self.verifier.check_new_room(subject, policy)
     }
 
+    /// Fails with `FORBIDDEN` unless this user or an entitled one has created the room under `subject`, or an admin has
+    /// certified it. Call it before an existing room is used in place of a new one.
+    #[doc(hidden)]
+    pub async fn check_adoption(&self, subject: &Subject) -> Result<(), Error> {
+        let room = self.client.room(subject).await?;
+        let id =
+            RoomId::from_bytes(&room.room_id).map_err(|why| Error::new(ErrorCode::VersionSkew, why.to_string()))?;
+        self.verifier.check_adoption(subject, id, room.policy.unwrap_or_default()).await
+    }
+
+    /// Returns the members after the roster events `entries` whose removal this device has seen. Events count only up to
+    /// the first invalid one.
+    #[doc(hidden)]
+    pub async fn removed_members(&self, room: RoomId, entries: Vec<RosterEntry>) -> Result<Vec<Handle>, Error> {
+        self.verifier.removed_members(room, entries).await
+    }
+
+    /// Saves the ends of keys that this device has learnt. Fails on a person's device whose key store cannot be written.
+    #[doc(hidden)]
+    pub async fn save_ends(&self) -> Result<(), Error> {
+        self.verifier.save_ends().await
+    }
+
     /// Makes a trust file that pins all encrypted and signed rooms of this device's user, and their members, as this
     /// device sees them now. It keeps the rules of this sealer's own trust file.
     pub async fn export_trust(&self) -> Result<Trust, Error> {
         self.verifier.export_trust().await
     }
 
-    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects, for a user who must not learn
-    /// of the others.
+    /// Like [`export_trust`](Self::export_trust), with only the rooms of these subjects.
     #[doc(hidden)]
     pub async fn export_trust_of(&self, subjects: &[Subject]) -> Result<Trust, Error> {
         self.verifier.export_trust_of(subjects).await
@@ -185,6 +206,10 @@ impl Sealer {
     /// repeated. A room that refuses the user does not keep the user out of the others.
     pub async fn join_rooms(&self, token: &InvitationToken) -> Result<Joined, Error> {
         let (invitation, inviter) = self.verifier.fetch_verified_invitation(token).await?;
+        // The token's key has signed this root, so it is preferred to the one that the nodes report.
+        let invited_root = invitation.root[..].try_into().ok().map(Root);
+        let own_root = self.client.adopt_root(invited_root).await?;
+
         let mut trust = self.verifier.trust_file().clone();
         let mut rooms = Vec::new();
         for signed in invitation.rooms {
@@ -196,6 +221,9 @@ impl Sealer {
                 user_key: inviter.user_key.clone(),
                 bundle: inviter.bundle.clone(),
             };
+            if room.is_pinned {
+                self.client.root().await?;
+            }
             let added = match self.client.join_invited_room(token, &room, proof).await {
                 Err(error) if error.is_transient() => return Err(error),
                 added => added,
@@ -210,7 +238,6 @@ impl Sealer {
             rooms.push((room.subject, added.map(|()| role)));
         }
         let trust = self.fork().trusting(trust).export_trust().await?;
-        let root = invitation.root[..].try_into().ok().map(Root);
-        Ok(Joined { inviter: invitation.actor_user, root, rooms, trust })
+        Ok(Joined { inviter: invitation.actor_user, root: invited_root.or(own_root), rooms, trust })
     }
 }

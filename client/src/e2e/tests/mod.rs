@@ -40,6 +40,7 @@ mod guests;
 mod keyrings;
 mod letters;
 mod live;
+mod pins;
 mod rosters;
 mod runs;
 mod schedules;

@@ -9,6 +9,7 @@ mod feed;
 mod platform;
 mod service;
 mod state;
+mod trust;
 
 use std::sync::Arc;
 use std::time::Duration;

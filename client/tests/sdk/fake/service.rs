@@ -33,6 +33,7 @@ pub fn routes(cluster: Cluster, node: u64) -> Routes {
         .add_service(v1::room_service_server::RoomServiceServer::new(server.clone()))
         .add_service(v1::device_service_server::DeviceServiceServer::new(server.clone()))
         .add_service(v1::consumer_service_server::ConsumerServiceServer::new(server.clone()))
+        .add_service(v1::trust_service_server::TrustServiceServer::new(server.clone()))
         .add_service(v1::message_service_server::MessageServiceServer::new(server))
 }
 
@@ -340,7 +341,8 @@ impl v1::device_service_server::DeviceService for Server {
         let (newest, mut bundles) = state.device_list.clone().unwrap();
         let signed = request.device_list.unwrap();
         let list: v1::DeviceList = signed.verify(CLUSTER, &[super::alice().user_key.as_bytes()]).unwrap();
-        let follows = list.previous_hash == newest.payload_hash()[..];
+        // The newest list is published again to have it confirmed.
+        let follows = list.previous_hash == newest.payload_hash()[..] || signed == newest;
         if !follows || std::mem::take(&mut state.device_list_changes) {
             return Err(status(ErrorCode::SequenceMismatch, 0));
         }

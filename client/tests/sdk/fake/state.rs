@@ -8,8 +8,8 @@ use unibus_client::proto::id::RoomId;
 use unibus_client::proto::limits::PRODUCER_QUESTION;
 use unibus_client::proto::v1::publish_outcome::Outcome;
 use unibus_client::proto::v1::{
-    Accepted, Delivery, Failure, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject, Room,
-    RoomPolicy, RoomRole, RosterEntry, RosterEvent, Signed, Stored, StoredMessage, delivery,
+    Accepted, ClusterRoot, Delivery, Failure, OutgoingMessage, PublishOutcome, PublishRequest, PublishResponse, Reject,
+    Room, RoomPolicy, RoomRole, RosterEntry, RosterEvent, Signed, Stored, StoredMessage, delivery,
 };
 
 /// The fault of one publish request.
@@ -134,6 +134,11 @@ pub struct State {
     pub clients_off_ms: i64,
     /// Number of roster changes that are stored without an answer.
     pub lose_append_answers: u32,
+    pub root: Option<ClusterRoot>,
+    /// Number of answers that have said whether there is a root.
+    pub root_reads: u32,
+    /// Number of the first such answers that deny the root.
+    pub root_hidden_reads: u32,
 }
 
 impl State {

@@ -41,7 +41,7 @@ export interface TestClusterOptions {
    * `unibusctl` with it. The caller removes it.
    */
   home?: string;
-  /** Options of `unibus-node dev`, such as `--root`, in place of `--shards 1`. */
+  /** Options of `unibus-node dev`, in place of `--shards 1`. */
   devOptions?: readonly string[];
 }
 

@@ -10,7 +10,7 @@ interface User {
   credentials: string;
 }
 
-/** The users and rooms of one test. Its users are no admins, and see no room of another sandbox. */
+/** The users and rooms of one test. Its users are services with the grant `create PREFIX.>`, and see no other rooms. */
 export class Sandbox implements AsyncDisposable {
   readonly prefix: string = `t${randomBytes(6).toString("hex")}`;
 

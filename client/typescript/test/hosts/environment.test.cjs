@@ -27,7 +27,10 @@ test("calls work with fake timers, and their results with Jest's matchers", asyn
   const { value } = await room.messages({ start: new Date(1) }).next();
 
   expect(value.text).toBe("hi");
-  expect(await room.members()).toStrictEqual([{ user: bus.user, role: "admin" }]);
+  expect(await room.members()).toStrictEqual([
+    { user: "recovery", role: "admin" },
+    { user: bus.user, role: "admin" },
+  ]);
   await expect(bus.room(box.subject("absent"))).rejects.toThrow(UnibusError);
   await box.close();
 });

@@ -23,7 +23,9 @@ use unibus_proto::v1::{
 
 pub use self::facts::{PastEvent, Rights, RoomFacts, devices_ended_by, room_closed_error};
 pub use self::invitation::{has_author_lapsed, open_invitation, verify_open_invitation};
-pub use self::rule::{Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster_event};
+pub use self::rule::{
+    Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster_event, verify_spare_admin,
+};
 use crate::keyring::{shares_waiting_jobs, uses_keyrings};
 use crate::mutants;
 
@@ -278,7 +280,7 @@ impl Roster {
     /// newest event, the range stops before the sequence `end`.
     pub fn sequence_ranges_by_event(&self, end: u64) -> Vec<([u8; 32], Range<u64>)> {
         let mut events: Vec<_> = self.event_sequences.iter().map(|(event, sequence)| (*sequence, *event)).collect();
-        events.sort_unstable();
+        events.sort_unstable_by_key(|(_, event)| self.event_heights[event]);
         let ends = events.iter().skip(1).map(|(sequence, _)| *sequence).chain([end]);
         events.iter().zip(ends).map(|((sequence, event), end)| (*event, sequence.saturating_add(1)..end)).collect()
     }
@@ -329,7 +331,9 @@ impl Roster {
                 let RosterCheck::Next(change) = check.map_err(|it| refuse(&it.message))? else {
                     return Err(elsewhere());
                 };
-                if sequence <= self.head_sequence {
+                // The spare admin joins together with the creation, and shares its sequence.
+                let is_with_creation = self.height == 1 && sequence == 0 && event.op() == RosterOp::Add;
+                if sequence <= self.head_sequence && !is_with_creation {
                     return Err(refuse("it stands before the event that it follows"));
                 }
                 self.apply_change(change, now_ms)

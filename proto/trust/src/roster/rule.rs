@@ -201,6 +201,40 @@ pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> 
     })
 }
 
+/// Verifies the event that adds a second admin together with a room's `creation`, whose proof is `actor`. Like
+/// [`verify_create`], it depends on nothing that changes, so that a shard cannot refuse a room that is already reserved.
+pub fn verify_spare_admin(
+    cluster: ClusterId,
+    creation: &Creation,
+    event: &Signed,
+    actor: &ActorProof,
+) -> Result<RosterChange, Reject> {
+    let document = decode_roster_event(event, actor)?;
+    let expected = RosterEvent {
+        room_id: creation.room.to_bytes(),
+        height: 1,
+        previous_hash: Bytes::copy_from_slice(&creation.hash),
+        op: RosterOp::Add.into(),
+        role: RoomRole::Admin.into(),
+        actor_user: creation.creator.to_string(),
+        actor_device: creation.device.id.to_bytes(),
+        actor_list_version: document.actor_list_version,
+        subject_user: document.subject_user.clone(),
+        subject_key_fingerprint: document.subject_key_fingerprint.clone(),
+        created_ms: document.created_ms,
+        ..RosterEvent::default()
+    };
+    require(document == expected && document.subject_user != document.actor_user, || {
+        invalid("spare admin: expected an ADD of another user as ADMIN, at height 1 and by the device of the creation")
+    })?;
+    verify_device(cluster, event, actor, &document)?;
+
+    let user = parse(&document.subject_user)?;
+    let fingerprint = parse_hash(&document.subject_key_fingerprint, "fingerprint of the spare admin's key")?;
+    let effect = RosterEffect::Add { user, role: RoomRole::Admin, fingerprint };
+    Ok(RosterChange { room: creation.room, effect, height: 1, hash: event.payload_hash() })
+}
+
 /// Verifies a signed change of a room's members or settings. Returns the change, or the sequence of the known event if
 /// this is a retry. `find_room` returns what the caller knows of the room that the event names.
 pub fn verify_roster_event<F: RoomFacts>(

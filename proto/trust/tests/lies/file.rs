@@ -15,6 +15,10 @@ pub struct Lies {
     pub cluster: String,
     /// The id of the room that the device asks about, in hexadecimal.
     pub room: String,
+    /// The fingerprint of the root, in hexadecimal.
+    pub root: String,
+    /// The fingerprint of the user key of bob, who asks about creators, in hexadecimal.
+    pub own_key: String,
     pub rows: Vec<Row>,
     /// Protobuf messages in base64, each under the first digits of its SHA-256.
     pub facts: BTreeMap<String, String>,
@@ -25,17 +29,17 @@ pub struct Lies {
 #[serde(default, deny_unknown_fields)]
 pub struct Row {
     pub name: String,
-    /// What the device asks: `roster`, `devices`, `invitation`, `message` or `acceptance`.
+    /// The question that the device asks: `roster`, `devices`, `invitation`, `message`, `acceptance` or `creator`.
     pub question: String,
     /// The `RosterEntry`s that the nodes show.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub roster: String,
     /// What they show besides: bob's `GetDeviceListResponse`, a `RoomInvitationProof`, a `Delivery` (with the sequence 0
-    /// if it is ephemeral), or the `Signed` acceptance of carol.
+    /// if it is ephemeral), the `Signed` acceptance of carol, or the `CertificatePath`s of a room or its creator.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub shown: String,
     /// What the device has pinned: an earlier roster, an earlier `GetDeviceListResponse`, or the `RoomInvitation` that it
-    /// has made.
+    /// has made. For a creator, it is the roster of the removed room that had the subject before.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub seen: String,
     /// Whether `seen` is in a trust file instead of the key store.

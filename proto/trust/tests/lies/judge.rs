@@ -1,13 +1,15 @@
 //! Asks the crate the question of a row, in the order in which the SDK asks.
 
-use unibus_proto::ended::KeyId;
+use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{Delivery, GetDeviceListResponse, RestoreNotice, RoomInvitation, User, delivery};
+use unibus_proto::v1::{
+    CertificatePath, Delivery, GetDeviceListResponse, RestoreNotice, RoomInvitation, RosterEntry, User, delivery,
+};
 use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{
-    Acquaintance, DevicesError, MemberKey, ReportedMember, Roster, RosterError, SenderError, ShownMessage,
-    VerifiedDevices, verify_acceptance, verify_sender,
+    Acquaintance, CreatorStanding, DevicesError, MemberKey, ReportedMember, Roster, RosterError, SenderError,
+    ShownMessage, VerifiedDevices, verify_acceptance, verify_create, verify_sender, verify_unended_certificates,
 };
 
 use crate::file::{Lies, Row, keys_for};
@@ -28,6 +30,7 @@ pub fn judge(lies: &Lies, row: &Row) -> (String, String) {
         "invitation" => roster.open_invitation(&lies.get(&row.shown)[0], NOW_MS).map_or("void", |_| "open").into(),
         "acceptance" => judge_acceptance(lies, row),
         "message" => judge_message(lies, row, &roster).into(),
+        "creator" => judge_creator(lies, row).into(),
         other => panic!("{}: the question {other} is unknown", row.name),
     };
     (verdict, String::new())
@@ -102,6 +105,33 @@ fn judge_acceptance(lies: &Lies, row: &Row) -> String {
     match verify_acceptance(CLUSTER, &lies.get(&row.shown)[0], &invitation.user, &token) {
         Ok(key) => format!("key {}", hex::encode(&key[..4])),
         Err(_) => "refused".into(),
+    }
+}
+
+fn judge_creator(lies: &Lies, row: &Row) -> &'static str {
+    let entry: RosterEntry = lies.get(&row.roster).remove(0);
+    let creation = verify_create(CLUSTER, &entry.event.unwrap(), &entry.actor.unwrap()).unwrap();
+    let mut ended = EndedKeys::default();
+    for id in &row.ended {
+        ended.insert(KeyId::of(&hex::decode(id).unwrap()), End::PERMANENT);
+    }
+
+    let root: [u8; 32] = hex::decode(&lies.root).unwrap().try_into().unwrap();
+    let paths: Vec<CertificatePath> = lies.get(&row.shown);
+    let hash = CreatorStanding::certified_hash(&creation, &paths);
+    let Ok(certified) = verify_unended_certificates(CLUSTER, &root, &hash, &paths, &ended) else { return "lie" };
+    let standing = CreatorStanding::judge(&creation, hash, certified, has_ended(row));
+    let is_own = standing.is_own(hex::encode(creation.fingerprint) == lies.own_key, creation.creator.as_str() == "bob");
+
+    let earlier = read_roster(lies, &row.seen).unwrap();
+    let may_have_subject =
+        row.seen.is_empty() || standing.may_succeed(is_own, creation.fingerprint, &earlier.lineage());
+    if standing.may_adopt(is_own) {
+        "adopted"
+    } else if standing.is_accepted(true, is_own) && may_have_subject {
+        "people only"
+    } else {
+        "refused"
     }
 }
 

@@ -120,7 +120,7 @@ impl Events {
         Self(Vec::new()).then(creator, creation)
     }
 
-    fn head(&self) -> Bytes {
+    pub fn head(&self) -> Bytes {
         let last = self.0.last().and_then(|entry| entry.event.as_ref());
         last.map(|event| event.payload_hash().to_vec().into()).unwrap_or_default()
     }
@@ -194,6 +194,22 @@ impl Events {
         alter(&mut entries);
         Self(entries)
     }
+}
+
+/// Returns the path by which the root certifies that a key or a room's creation (`hash`) is that of `user`.
+pub fn certificate(user: &str, hash: &[u8], is_admin: bool, creates: &[&str]) -> CertificatePath {
+    let root = Device::of("recovery");
+    let certificate = UserCertificate {
+        user: user.into(),
+        key_fingerprint: Bytes::copy_from_slice(hash),
+        root: root.fingerprint(),
+        is_admin,
+        creates: creates.iter().map(ToString::to_string).collect(),
+        created_ms: THEN_MS,
+        ..UserCertificate::default()
+    };
+    let certificate = Some(Signed::sign(CLUSTER, &certificate, &[&root.key]));
+    CertificatePath { links: vec![CertificateLink { certificate, issuer: Some(root.proof()) }], acceptance: None }
 }
 
 pub fn signed_invitation(inviter: &Device, invitation: &RoomInvitation) -> RoomInvitationProof {

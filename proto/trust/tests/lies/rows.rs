@@ -19,7 +19,13 @@ const LONG_AGO: RestoreNotice =
     RestoreNotice { history: DISTANT_MS, lost_from_ms: 1, lost_until_ms: 2, signatures: Vec::new() };
 
 pub fn all() -> Lies {
-    let mut lies = Lies { cluster: hex::encode(CLUSTER.0), room: hex::encode(ROOM.0), ..Lies::default() };
+    let mut lies = Lies {
+        cluster: hex::encode(CLUSTER.0),
+        room: hex::encode(ROOM.0),
+        root: hex::encode(Device::of("recovery").fingerprint()),
+        own_key: hex::encode(Device::of("bob").fingerprint()),
+        ..Lies::default()
+    };
     about_events(&mut lies);
     about_revoked_and_expired_signers(&mut lies);
     about_joins(&mut lies);
@@ -29,6 +35,8 @@ pub fn all() -> Lies {
     about_open_invitations(&mut lies);
     about_acceptances(&mut lies);
     about_signed_messages(&mut lies);
+    about_creators(&mut lies);
+    about_successors(&mut lies);
     lies
 }
 
@@ -107,6 +115,11 @@ fn about_events(lies: &mut Lies) {
 
     lies.invalid("a sequence that goes backwards", &with_eve.altered(|it| it[2].sequence = 1), "stands before");
     lies.invalid("a sequence that is used twice", &with_eve.altered(|it| it[2].sequence = 10), "stands before");
+    lies.valid("a member who joins with the creation", &with_eve.altered(|it| it[1].sequence = 0), "alice bob eve");
+    let both_at_creation = with_eve.altered(|it| it.iter_mut().for_each(|entry| entry.sequence = 0));
+    lies.invalid("a second member who joins with the creation", &both_at_creation, "stands before");
+    let changed = Events::created_by(alice, ENCRYPTED).then(alice, set_policy(ENCRYPTED));
+    lies.invalid("a change of settings with the creation", &changed.altered(|it| it[1].sequence = 0), "stands before");
     lies.invalid("a missing event", &with_eve.altered(|it| drop(it.remove(1))), "out of order");
     let repeated = room.remove(alice, bob).altered(|it| it.push(RosterEntry { sequence: 30, ..it[1].clone() }));
     lies.invalid("a repeated event", &repeated, "another place");
@@ -349,5 +362,68 @@ fn about_signed_messages(lies: &mut Lies) {
         let entry = Some(delivery::Entry::Message(message));
         let shown = lies.put(&[Delivery { sequence, entry, ..Delivery::default() }]);
         lies.ask("message", name, &room, verdict, "").shown = shown;
+    }
+}
+
+/// The creators of a room that bob finds under its subject.
+fn about_creators(lies: &mut Lies) {
+    let [alice, bob, _, eve] = &cast();
+    let earlier_bob = &Device { user: bob.user, ..Device::of("earlier bob") };
+    let false_bob = &bob.impostor();
+    let room_of = |creator: &Device| Events::created_by(creator, ENCRYPTED);
+    let for_key = |who: &Device, creates: &[&str]| vec![certificate(who.user, &who.fingerprint(), false, creates)];
+    let for_room = |who: &Device, creates: &[&str]| vec![certificate(who.user, &room_of(who).head(), false, creates)];
+    let as_admin = vec![certificate(alice.user, &alice.fingerprint(), true, &[])];
+    let key_of = |who: &Device| Some(KeyId::of(&who.fingerprint()));
+    let device_of = |who: &Device| Some(KeyId::of_device(&who.fingerprint(), &who.id().0));
+
+    let rows = [
+        ("a room of an admin", alice, as_admin.clone(), None, "adopted"),
+        ("a room of a user with the grant", eve, for_key(eve, &["team.>"]), None, "adopted"),
+        ("a room of a user with another grant", eve, for_key(eve, &["eve.>"]), None, "people only"),
+        ("a room of a user without a grant", eve, for_key(eve, &[]), None, "people only"),
+        ("a room of an uncertified user", eve, Vec::new(), None, "refused"),
+        ("a stranger's room with an admin's certificate", eve, as_admin.clone(), None, "lie"),
+        ("a certified room", eve, for_room(eve, &[SUBJECT]), None, "adopted"),
+        ("a stranger's room that is only genuine", eve, for_room(eve, &[]), key_of(eve), "people only"),
+        ("a room of an admin whose key has ended", alice, as_admin.clone(), key_of(alice), "refused"),
+        ("a room of an admin's revoked device", alice, as_admin, device_of(alice), "refused"),
+        ("a room of one's own key", bob, Vec::new(), None, "adopted"),
+        ("a room of another key under one's own name", false_bob, Vec::new(), None, "refused"),
+        ("a room of one's own revoked device", bob, for_key(bob, &[]), device_of(bob), "refused"),
+        ("a genuine room of one's own revoked device", bob, for_room(bob, &[]), device_of(bob), "adopted"),
+        ("a room of one's earlier key", earlier_bob, for_key(earlier_bob, &[]), None, "people only"),
+        (
+            "a genuine room of one's earlier key",
+            earlier_bob,
+            for_room(earlier_bob, &[]),
+            key_of(earlier_bob),
+            "adopted",
+        ),
+    ];
+    for (name, creator, paths, ended, verdict) in rows {
+        let shown = lies.put(&paths);
+        let row = lies.ask("creator", name, &room_of(creator), verdict, "");
+        row.shown = shown;
+        row.ended = ended.iter().map(|id| hex::encode(id.0)).collect();
+    }
+}
+
+/// The creators of an encrypted room under the subject of a removed one, whose admins were alice and carol.
+fn about_successors(lies: &mut Lies) {
+    let [alice, bob, carol, eve] = &cast();
+    let earlier = room_with(ENCRYPTED).add(alice, carol, Admin).add(alice, eve, Member);
+    let rows: [(&str, &Device, &[&str], &str); 4] = [
+        ("a successor by an admin of the earlier room", carol, &[], "people only"),
+        ("a successor by a member of the earlier room", eve, &[], "refused"),
+        ("a successor by an entitled user", eve, &[SUBJECT], "adopted"),
+        ("a successor by one's own key", bob, &[], "adopted"),
+    ];
+    for (name, creator, creates, verdict) in rows {
+        let seen = lies.put(&earlier.0);
+        let shown = lies.put(&[certificate(creator.user, &creator.fingerprint(), false, creates)]);
+        let row = lies.ask("creator", name, &Events::created_by(creator, ENCRYPTED), verdict, "");
+        row.seen = seen;
+        row.shown = shown;
     }
 }

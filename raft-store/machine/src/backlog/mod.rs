@@ -120,7 +120,7 @@ pub(crate) fn roster_sequences_in(
     (first_height..=room.roster_height).filter_map(sequence_of).take_while(|at| *at < range.end).take(limit).collect()
 }
 
-/// Counts the room's roster events at or after the sequence `from`.
+/// Counts the sequences from `from` on that the room's roster events have taken.
 fn count_roster_events_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), from: u64) -> u64 {
     let is_earlier = |height| {
         let entry = rows::get::<RosterRow>(rows, &Key::Roster(id, height)).and_then(|row| row.entry);
@@ -130,7 +130,9 @@ fn count_roster_events_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), fro
     if is_earlier(room.roster_height) {
         return 0;
     }
-    room.roster_height + 1 - partition_point(0..room.roster_height, is_earlier)
+    // Two events that share sequence 0 count once.
+    let first_height = u64::from(room.spare_admin_at_creation);
+    room.roster_height + 1 - partition_point(first_height..room.roster_height, is_earlier)
 }
 
 /// Finds by binary search the first number in `range` for which `is_before` is false, or else the end of the range.

@@ -424,7 +424,7 @@ fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRo
     }
     work_queue::delete_finished_jobs_now(step, (id.room, room));
 
-    let has_messages = room.next_sequence > room.roster_height + 1;
+    let has_messages = room.next_sequence > crate::room::roster_sequence_count(room);
     let wants_earlier = filter.from_earliest || room.created_ms >= filter.created_ms;
     // A work queue deletes the jobs that a consumer has passed over as soon as it is the only one.
     let takes_earlier = has_messages && (wants_earlier || room.until_acked);

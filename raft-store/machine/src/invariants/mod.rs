@@ -13,7 +13,7 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::{NODES_MAX, PRODUCER_WINDOW, PRODUCERS_PER_USER_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{
-    AccessRow, AnswersRow, DeviceListRow, DeviceRow, DirectoryRow, MemberRow, ProducerCountRow, ProducerRow,
+    AccessRow, AnswersRow, AuditRow, DeviceListRow, DeviceRow, DirectoryRow, MemberRow, ProducerCountRow, ProducerRow,
     RequestRow, RoomRow, RosterRow, SubjectRow, UserRow,
 };
 use unibus_proto::subject::Subject;
@@ -172,6 +172,7 @@ fn check_subjects_match_directory(rows: &dyn Rows) -> Result {
         let subject: Option<SubjectRow> = rows::get(rows, &Key::Subject(&row.subject));
         let agrees = subject.is_some_and(|subject| subject.room_id == room.0[..]);
         ensure(agrees, || format!("subject {:?} is not its own", row.subject))?;
+        ensure(row.spare_admin.is_none() || !row.active, || "the spare admin's event outlasts the creation".into())?;
         ensure(row.active == row.event.is_none(), || "the event is kept exactly until it is active".into())
     })?;
     let (rooms, subjects) = (count_rows(rows, &[ordinal::DIRECTORY]), count_rows(rows, &[ordinal::SUBJECT]));
@@ -203,6 +204,13 @@ fn check_remembered_answers_expire(rows: &dyn Rows) -> Result {
 
 fn check_audit_chain(machine: &Machine) -> Result {
     let group = machine.group_row();
+    let mut of_members = 0;
+    check_each_row::<AuditRow>(machine.rows(), &[ordinal::AUDIT], |_, row| {
+        of_members += u64::from(row.is_of_member);
+        Ok(())
+    })?;
+    let counted = group.audit_member_entries;
+    ensure(of_members == counted, || format!("{of_members} audit entries of members, but the group counts {counted}"))?;
     let head = (group.audit_entries, &group.audit_hash[..]);
     audit::check_chain(&machine.audit(0, usize::MAX), head)
 }
@@ -278,7 +286,11 @@ fn check_roster_chain(rows: &dyn Rows, room: RoomId, row: &RoomRow) -> Result {
         let document: RosterEvent = event.decode_unverified().map_err(|error| error.to_string())?;
         ensure(height == next_height && document.height == height, || format!("expected height {next_height}"))?;
         ensure(document.previous_hash == previous, || "does not name the event before it".into())?;
-        ensure(newest.is_none_or(|newest| newest < entry.sequence), || "sequences do not ascend".into())?;
+        if height == 1 && row.spare_admin_at_creation {
+            ensure(entry.sequence == 0, || "the spare admin has not joined with the creation".into())?;
+        } else {
+            ensure(newest.is_none_or(|newest| newest < entry.sequence), || "sequences do not ascend".into())?;
+        }
         next_height += 1;
         newest = Some(entry.sequence);
         previous = event.payload_hash().to_vec();

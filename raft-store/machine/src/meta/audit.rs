@@ -1,9 +1,11 @@
 //! The audit log, which records the commands of admins and their results. The machine writes the audit entry in the
 //! same step that applies the command, so neither happens without the other.
+//!
+//! The entries form a hash chain, so only the oldest one can be deleted. Ordinary users cause entries by removing rooms.
+//! Those are counted separately, and never make the log delete any other entry.
 
 use prost::Message;
 use unibus_proto::audit::hash;
-use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 use unibus_proto::log::{
     CertificatePut, ClusterFound, GrantChange, InvitationPut, InvitationWithdraw, KeyEndPut, NodeAdd, NodeDrain,
     NodeHeal, NodeMove, NodeRekey, NodeRemove, OldestClientSet, PlannedNode, PolicySet, QuotaSet, RoomReclaim,
@@ -17,15 +19,18 @@ use unibus_proto::v1::{
 };
 use unibus_trust::decode_certificate;
 
-use crate::key::Key;
+use crate::key::{Key, ordinal, range_of_kind};
 use crate::meta::key_end;
 use crate::meta::user::LOCAL_ACTOR;
 use crate::rows;
-use crate::step::{CommandReply, Step};
+use crate::step::{CommandReply, Step, done};
 
 /// Maximum number of characters in each text field of an audit entry. A rejected command can contain text of any
 /// length.
 const TEXT_CHARS_MAX: usize = 300;
+/// Maximum number of old entries that one new entry deletes. With more than one, the log returns to its limit although
+/// entries of ordinary users lie among the oldest.
+const DELETIONS_PER_ENTRY_MAX: usize = 2;
 
 /// A command that is recorded in the audit log. It is executed only once: a retry gets the same answer as the first
 /// attempt.
@@ -236,8 +241,43 @@ fn status_name(status: UserStatus) -> &'static str {
     }
 }
 
-/// Appends an entry to the audit log. Deletes the oldest entry if there are more than [`AUDIT_ENTRIES_MAX`].
+/// Appends an entry to the audit log. Deletes the oldest entries if the log has too many besides those of ordinary users.
 pub(crate) fn append_entry(step: &mut Step<'_>, audit_line: AuditLine<'_>, answer: &CommandReply) {
+    store_entry(step, audit_line, answer, false);
+    for _ in 0..DELETIONS_PER_ENTRY_MAX {
+        let Some((sequence, oldest)) = oldest_entry(step) else { return };
+        let stored = step.group.audit_entries + 1 - sequence;
+        if stored - step.group.audit_member_entries <= step.limits.audit_entries {
+            return;
+        }
+        delete_entry(step, sequence, &oldest);
+    }
+}
+
+/// Appends an entry that an ordinary user has caused. At the limit of such entries, it replaces the oldest entry of the
+/// log if an ordinary user has caused that one too, and is otherwise left out.
+pub(crate) fn append_member_entry(step: &mut Step<'_>, audit_line: AuditLine<'_>) {
+    if step.group.audit_member_entries >= step.limits.audit_entries {
+        let Some((sequence, oldest)) = oldest_entry(step).filter(|(_, oldest)| oldest.is_of_member) else { return };
+        delete_entry(step, sequence, &oldest);
+    }
+    store_entry(step, audit_line, &done(), true);
+}
+
+/// Returns the oldest stored entry with its sequence.
+fn oldest_entry(step: &Step<'_>) -> Option<(u64, AuditRow)> {
+    let (from, to) = range_of_kind(ordinal::AUDIT);
+    let (key, value) = step.rows.scan(&from, &to, 1).pop()?;
+    let row: AuditRow = rows::decode(&key, value);
+    Some((row.entry.as_ref()?.sequence, row))
+}
+
+fn delete_entry(step: &mut Step<'_>, sequence: u64, row: &AuditRow) {
+    rows::delete(step.rows, &Key::Audit(sequence));
+    step.group.audit_member_entries -= u64::from(row.is_of_member);
+}
+
+fn store_entry(step: &mut Step<'_>, audit_line: AuditLine<'_>, answer: &CommandReply, is_of_member: bool) {
     let short = |text: &str| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
     let sequence = step.group.audit_entries + 1;
     let entry = AuditEntry {
@@ -251,9 +291,8 @@ pub(crate) fn append_entry(step: &mut Step<'_>, audit_line: AuditLine<'_>, answe
         request_id: audit_line.request_id.to_vec().into(),
         previous_hash: std::mem::take(&mut step.group.audit_hash),
     };
-    (step.group.audit_entries, step.group.audit_hash) = (sequence, hash(&entry).to_vec().into());
-    rows::put(step.rows, &Key::Audit(sequence), &AuditRow { entry: Some(entry) });
-    if let Some(oldest) = sequence.checked_sub(AUDIT_ENTRIES_MAX) {
-        rows::delete(step.rows, &Key::Audit(oldest));
-    }
+    step.group.audit_entries = sequence;
+    step.group.audit_hash = hash(&entry).to_vec().into();
+    step.group.audit_member_entries += u64::from(is_of_member);
+    rows::put(step.rows, &Key::Audit(sequence), &AuditRow { entry: Some(entry), is_of_member });
 }

@@ -7,11 +7,11 @@ use unibus_proto::limits::ROOMS_MAX;
 use unibus_proto::log::{RoomActivate, RoomReply, RoomReserve};
 use unibus_proto::row::{ClusterRow, DirectoryRow, SubjectRow};
 use unibus_proto::v1::{ActorProof, Reject, Right, Signed, UserStatus};
-use unibus_trust::{Creation, verify_create};
+use unibus_trust::{Creation, verify_create, verify_spare_admin};
 
 use crate::event::Event;
 use crate::key::Key;
-use crate::level::QUOTAS_LEVEL;
+use crate::level::{QUOTAS_LEVEL, SPARE_ADMIN_LEVEL};
 use crate::meta::{certificate, policy, quota, user};
 use crate::room::access::{AccessTarget, Standing, decide};
 use crate::room::roster;
@@ -31,6 +31,10 @@ pub(crate) fn reserve_room(step: &mut Step<'_>, reserve: RoomReserve) -> Result<
     }
     let cluster: ClusterRow = rows::get(step.rows, &Key::Cluster).unwrap_or_default();
     roster::check_level(&creation, cluster.feature_level)?;
+    let spare_admin = reserve.spare_admin.filter(|_| cluster.feature_level >= SPARE_ADMIN_LEVEL);
+    if let Some(spare_admin) = &spare_admin {
+        verify_spare_admin(step.cluster, &creation, spare_admin, &actor)?;
+    }
     check_shard_number(cluster.shards, reserve.shard)?;
     check_creator(step, &creation, &actor)?;
     check_subject_and_room_limit(step, &creation)?;
@@ -41,7 +45,7 @@ pub(crate) fn reserve_room(step: &mut Step<'_>, reserve: RoomReserve) -> Result<
         creator = creation.creator.to_string();
         quota::charge_room_quota(step.rows, &creator)?;
     }
-    insert_reserved_room(step, creation, creator, reserve.shard, event, actor);
+    insert_reserved_room(step, creation, creator, reserve.shard, event, actor, spare_admin);
     Ok(room_reply(room, true, reserve.shard))
 }
 
@@ -105,6 +109,7 @@ fn insert_reserved_room(
     shard: u32,
     event: Signed,
     actor: ActorProof,
+    spare_admin: Option<Signed>,
 ) {
     let Creation { room, subject, hash, .. } = creation;
     let row = DirectoryRow {
@@ -115,6 +120,7 @@ fn insert_reserved_room(
         actor: Some(actor),
         event_hash: hash.to_vec().into(),
         creator,
+        spare_admin,
     };
     rows::put(step.rows, &Key::Directory(room), &row);
     rows::put(step.rows, &Key::Subject(subject.as_str()), &SubjectRow { room_id: room.to_bytes() });
@@ -130,7 +136,8 @@ pub(crate) fn activate_room(step: &mut Step<'_>, activate: RoomActivate) -> Resu
         return Ok(done());
     }
     let (subject, shard) = (parse(&row.subject)?, GroupId(row.shard));
-    rows::put(step.rows, &Key::Directory(room), &DirectoryRow { active: true, event: None, actor: None, ..row });
+    let row = DirectoryRow { active: true, event: None, actor: None, spare_admin: None, ..row };
+    rows::put(step.rows, &Key::Directory(room), &row);
     rows::delete(step.rows, &Key::PendingRoom(room));
     step.events.push(Event::DirectoryChanged { room, subject, shard, active: true });
     Ok(done())

@@ -6,6 +6,7 @@ use unibus_proto::ended::{End, KeyId};
 use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::Handle;
 use unibus_proto::log::KeyEndPut;
+use unibus_proto::row::{ClusterRow, UserRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     CertificatePath, ClusterRoot, KeyChange, KeyEnd, KeyEndProof, Reject, User, UserCertificate, UserStatus,
@@ -15,6 +16,7 @@ use unibus_trust::verify_key_end;
 use crate::apply::Machine;
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
+use crate::level::KEY_HOLDERS_LEVEL;
 use crate::meta::{certificate, user};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
@@ -95,13 +97,23 @@ pub(crate) fn put_key_end(step: &mut Step<'_>, put: &KeyEndPut) -> Result<Comman
 /// Refuses to end the access of a key with which its user still signs in. Writers would silently leave that user out.
 fn check_key_is_given_up(rows: &dyn Rows, stated: &KeyEnd, end: End) -> Result<(), Reject> {
     let name = &stated.user;
-    let holder = user::find_user(rows, name).filter(|it| KeyId::of(&sha256(&it.user_key)) == KeyId::of(&stated.key_id));
-    let is_in_use =
-        holder.is_some_and(|it| end.is_permanent() || (end.ends_access() && it.status() != UserStatus::Revoked));
-    require(!is_in_use, || {
-        let message = format!("end of a key: {name} still uses this key; revoke the user or replace the key first");
-        reject(ErrorCode::Forbidden, message)
-    })?;
+    let uses_key = |user: &User| {
+        (end.is_permanent() || (end.ends_access() && user.status() != UserStatus::Revoked))
+            && KeyId::of(&sha256(&user.user_key)) == KeyId::of(&stated.key_id)
+    };
+    let level = rows::get::<ClusterRow>(rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
+    // The signer chooses the name, and could state that of somebody else.
+    let holder = if level >= KEY_HOLDERS_LEVEL && end.ends_access() {
+        let (from, to) = key::range_of_kind(ordinal::USER);
+        let users = rows.scan(&from, &to, usize::MAX).into_iter();
+        users.filter_map(|(place, value)| rows::decode::<UserRow>(&place, value).user).find(uses_key)
+    } else {
+        user::find_user(rows, name).filter(uses_key)
+    };
+    if let Some(User { handle, .. }) = holder {
+        let message = format!("end of a key: {handle} still uses this key; revoke the user or replace the key first");
+        return Err(reject(ErrorCode::Forbidden, message));
+    }
     let is_own = |kept: &UserCertificate| kept.user == *name && kept.key_fingerprint.starts_with(&stated.key_id);
     require(stated.kept.iter().all(is_own), || invalid("end of a key: it keeps the rights of another key"))
 }

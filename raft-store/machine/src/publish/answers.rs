@@ -32,7 +32,7 @@ const DIGEST_BYTES: usize = 4;
 pub(crate) enum PriorAnswer {
     /// The message was stored at this sequence.
     Stored(Sequence),
-    /// The message was rejected. The string is the name of the error code.
+    /// The message was rejected. The string is the name of the error code, or of the cause `TooManyIds`.
     Refused(String),
     /// The message was published so long ago that its result is no longer kept.
     Forgotten,

@@ -327,6 +327,15 @@ impl Machine {
         (group.feature_level < ID_LOG_LEVEL && forgotten_ms > 0).then(|| group.at_ms.saturating_sub(forgotten_ms))
     }
 
+    /// Returns the log time from which a room has every id that is within its id window, or 0 if it has all of them. Call it
+    /// only on a shard.
+    pub fn ids_since_ms(&self, room: RoomId) -> u64 {
+        // Rooms have forgotten ids early below `ID_LOG_LEVEL`, which matters for a day after the upgrade.
+        let forgotten_ms = own_rows::forgotten_ms(self.rows(), room);
+        let kept_since_ms = if forgotten_ms == 0 { 0 } else { forgotten_ms + 1 };
+        self.room(room).map_or(0, |row| row.ids_since_ms).max(kept_since_ms)
+    }
+
     /// Returns the log time from which the id window of a room's oldest message ids counts, or `None` if it has none. Call
     /// it only on a shard.
     pub fn oldest_id_ms(&self, room: RoomId) -> Option<u64> {

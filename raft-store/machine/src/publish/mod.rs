@@ -24,6 +24,7 @@ use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, SEAL_BYTES_MAX};
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
+use unibus_proto::reason::Reason;
 use unibus_proto::row::{GroupRow, ProducerRow, RoomRow};
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::{OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
@@ -310,7 +311,9 @@ impl<'a> GroupPublisher<'a> {
 
     /// Rejects the producer's next message. The rejection still consumes its message number.
     fn reject_message(&mut self, step: &Step<'_>, reject: Reject, digest: u32) -> Outcome {
-        self.producer.record_rejection(step.rows, &reject.code, digest);
+        // A file can exceed either of two quotas, and a retry must name the same one.
+        let name = if reject.reason() == Some(Reason::TooManyIds) { Reason::TooManyIds.name() } else { &reject.code };
+        self.producer.record_rejection(step.rows, name, digest);
         Outcome::Reject(reject)
     }
 
@@ -503,9 +506,7 @@ fn rebuild_reject(
         Ok(ErrorCode::OutOfRange) if message.upload.is_some() && message.reply_to.is_none() => {
             files::parts_lost_error()
         }
-        Ok(ErrorCode::QuotaExceeded) if message.id.is_some() && message.upload.is_none() => {
-            ids::too_many_ids_error(room, 0)
-        }
+        Err(_) if code == Reason::TooManyIds.name() => ids::too_many_ids_error(room, 0),
         Ok(ErrorCode::QuotaExceeded) => files::file_too_large_error(),
         Ok(ErrorCode::OutOfRange) => reply_target_lost_error(message),
         Ok(ErrorCode::IdReused) => id_reused_error(),

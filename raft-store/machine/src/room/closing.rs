@@ -15,14 +15,14 @@ use unibus_proto::id::RoomId;
 use unibus_proto::limits::REMOVED_ROOM_LIFETIME;
 use unibus_proto::log::RoomForget;
 use unibus_proto::row::{ClusterRow, DirectoryRow, RoomRow};
-use unibus_proto::v1::Reject;
+use unibus_proto::v1::{Reject, UserRole};
 use unibus_trust::{mutants, room_closed_error};
 
 use crate::consumer;
 use crate::event::Event;
 use crate::key::{Key, ordinal, range_of_producers, range_of_room};
-use crate::level::SUCCESSION_LEVEL;
-use crate::meta::{audit, directory};
+use crate::level::{AUDIT_MEMBERS_LEVEL, SUCCESSION_LEVEL};
+use crate::meta::{audit, directory, user};
 use crate::publish::ids;
 use crate::room::access;
 use crate::room::retention::{self, DeletionBudget};
@@ -112,11 +112,13 @@ pub(crate) fn forget_in_directory(step: &mut Step<'_>, forget: &RoomForget) -> R
         let level = rows::get::<ClusterRow>(step.rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
         let entry: Option<DirectoryRow> = rows::get(step.rows, &Key::Directory(id));
         if let Some(entry) = entry.filter(|_| level >= SUCCESSION_LEVEL && !forget.actor.is_empty()) {
-            audit::append_entry(
-                step,
-                audit::describe_room_removal("room.remove", entry.subject, &forget.actor, &forget.origin),
-                &done(),
-            );
+            let line = audit::describe_room_removal("room.remove", entry.subject, &forget.actor, &forget.origin);
+            let is_admin = user::find_user(step.rows, &forget.actor).is_some_and(|it| it.role() == UserRole::Admin);
+            if is_admin || level < AUDIT_MEMBERS_LEVEL {
+                audit::append_entry(step, line, &done());
+            } else {
+                audit::append_member_entry(step, line);
+            }
         }
         directory::delete_room_entry(step, id);
     } else {

@@ -10,7 +10,7 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::restore_room_request::Step as RestoreStep;
 use unibus_proto::v1::{Original, OutgoingMessage, Reject, RoomCopy};
 
-use super::closing;
+use super::{closing, roster_sequence_count};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::level::ROOM_COPIES_LEVEL;
@@ -30,6 +30,10 @@ pub(crate) fn restore_room(step: &mut Step<'_>, restore: RoomRestore) -> Result<
     let asked = restore.copy.unwrap_or_default();
     let mut room = closing::require_manageable(step.rows, id, &asked.user)?;
 
+    if room.copy.is_none() {
+        // The copy gets messages whose ids the original may have forgotten.
+        room.ids_since_ms = step.now();
+    }
     let copy = match (kind, room.copy.take()) {
         (RestoreStep::Unspecified, _) => return Err(invalid("restore a room: the step is not set")),
         (RestoreStep::Begin, earlier) => begin_run(&room, earlier, asked)?,
@@ -54,7 +58,7 @@ fn begin_run(room: &RoomRow, earlier: Option<RoomCopy>, asked: RoomCopy) -> Resu
     ProducerId::from_bytes(&asked.producer_id).map_err(invalid)?;
     let Some(earlier) = earlier else {
         // Otherwise an admin could slip messages under other users' names into a room that is in use.
-        require(room.next_sequence == room.roster_height + 1, || occupied_error(room, "other messages"))?;
+        require(room.next_sequence == roster_sequence_count(room), || occupied_error(room, "other messages"))?;
         return Ok(RoomCopy { copied_to: 0, is_complete: false, ..asked });
     };
     let is_same = earlier.source == asked.source

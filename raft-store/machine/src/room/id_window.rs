@@ -13,3 +13,10 @@ pub fn id_window_ms(room: &RoomRow) -> u64 {
         chosen_ms => chosen_ms.clamp(shortest_ms, longest_ms),
     }
 }
+
+/// Records that a room whose id window was `earlier_ms` until `now_ms` lacks the older ids, if its window has grown.
+pub(super) fn record_change(room: &mut RoomRow, earlier_ms: u64, now_ms: u64) {
+    if id_window_ms(room) > earlier_ms {
+        room.ids_since_ms = room.ids_since_ms.max((now_ms + 1).saturating_sub(earlier_ms));
+    }
+}

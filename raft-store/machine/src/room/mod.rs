@@ -1,5 +1,5 @@
 //! Creates and changes rooms in their shard. Each change is a signed roster event, which gets a sequence number like a
-//! message.
+//! message. Only the event with which the spare admin joins a new room shares the sequence of the creation.
 
 pub(crate) mod abandoned;
 pub(crate) mod access;
@@ -26,7 +26,9 @@ use unibus_proto::log::{RoomCreate, RoomReply, RosterAppend, RosterReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, MemberRow, RoomRow, RosterRow};
 use unibus_proto::v1::{ActorProof, Reject, RoomRole, RosterEntry, RosterEvent, Signed, delivery};
-use unibus_trust::{RosterChange, RosterCheck, RosterEffect, devices_ended_by, room_closed_error, verify_create};
+use unibus_trust::{
+    RosterChange, RosterCheck, RosterEffect, devices_ended_by, room_closed_error, verify_create, verify_spare_admin,
+};
 
 use crate::consumer::filter;
 use crate::e2e::keyring::invitees;
@@ -46,6 +48,12 @@ pub fn is_ephemeral(room: &RoomRow) -> bool {
     room.policy.is_some_and(|policy| !policy.persist)
 }
 
+/// Returns the number of sequences that the room's roster events have taken. Until its first message, that is the room's
+/// next sequence.
+pub(crate) fn roster_sequence_count(room: &RoomRow) -> u64 {
+    room.roster_height + 1 - u64::from(room.spare_admin_at_creation)
+}
+
 pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<CommandReply, Reject> {
     let (event, actor) = (create.event.unwrap_or_default(), create.actor.unwrap_or_default());
     let creation = verify_create(step.cluster, &event, &actor)?;
@@ -58,6 +66,12 @@ pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<Com
         return Ok(room_reply(room, false));
     }
     roster::check_level(&creation, step.group.feature_level)?;
+    // Meta's level decides whether a node proposes this event. The shard's own level may still be behind.
+    let spare_admin = match create.spare_admin {
+        Some(addition) => Some((verify_spare_admin(step.cluster, &creation, &addition, &actor)?, addition)),
+        None => None,
+    };
+
     let mut row = creation.to_room(step.now());
     // An older node that proposed the event does not know this setting, and replicas of its version would ignore it.
     row.until_acked &= create.until_acked;
@@ -68,10 +82,14 @@ pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<Com
     }
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
-    let sequence = append_roster_event(step, room, &mut row, 0, event, actor);
+    let sequence = append_roster_event(step, room, &mut row, 0, event, actor.clone());
     put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
     filter::create_matching_consumers(step, (room, &mut row), None);
     save_with_retention(step, room, row);
+
+    if let Some((change, addition)) = spare_admin {
+        apply_roster_change(step, change, addition, actor, Place::AtCreation);
+    }
     Ok(room_reply(room, true))
 }
 
@@ -96,18 +114,42 @@ pub(crate) fn append_roster(step: &mut Step<'_>, append: RosterAppend) -> Result
                 *guests = guests.filter(|_| step.group.feature_level >= GUESTS_LEVEL);
                 *id_window_ms = id_window_ms.filter(|_| step.group.feature_level >= ID_WINDOW_LEVEL);
             }
-            apply_roster_change(step, change, event, actor)
+            apply_roster_change(step, change, event, actor, Place::Next)
         }
     };
     Ok(CommandReply::Roster(RosterReply { sequence: sequence.0 }))
 }
 
-fn apply_roster_change(step: &mut Step<'_>, change: RosterChange, event: Signed, actor: ActorProof) -> Sequence {
+/// The place of a roster event on its room's timeline.
+#[derive(Clone, Copy)]
+enum Place {
+    /// The event takes the next sequence.
+    Next,
+    /// The event shares sequence 0 with the creation, and is not delivered.
+    AtCreation,
+}
+
+fn apply_roster_change(
+    step: &mut Step<'_>,
+    change: RosterChange,
+    event: Signed,
+    actor: ActorProof,
+    place: Place,
+) -> Sequence {
     let room = change.room;
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     let was_queue = row.until_acked;
+    let earlier_window_ms = id_window::id_window_ms(&row);
     record_ended_devices(step, room, &event.decode_unverified().unwrap_or_default());
-    let sequence = append_roster_event(step, room, &mut row, change.height, event, actor);
+    let sequence = match place {
+        Place::Next => append_roster_event(step, room, &mut row, change.height, event, actor),
+        Place::AtCreation => {
+            let entry = RosterEntry { event: Some(event), actor: Some(actor), sequence: 0 };
+            rows::put(step.rows, &Key::Roster(room, change.height), &RosterRow { entry: Some(entry) });
+            row.spare_admin_at_creation = true;
+            Sequence(0)
+        }
+    };
     change.apply_to(&mut row);
 
     let may_give_access = matches!(change.effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
@@ -129,6 +171,7 @@ fn apply_roster_change(step: &mut Step<'_>, change: RosterChange, event: Signed,
             }
         }
         RosterEffect::Policy { .. } => {
+            id_window::record_change(&mut row, earlier_window_ms, step.now());
             ids::check_soon(step, room);
             if !was_queue {
                 // Jobs that were finished meanwhile were not recorded.

@@ -183,7 +183,7 @@ pub(crate) fn add_to_spans(
     if ttl_ms.is_some() {
         wipe::schedule_wipe_for_expiry(step, expires_ms);
     }
-    if ttl_ms.is_some() && expires_ms > 0 && first.sequence.0 == room.roster_height + 1 {
+    if ttl_ms.is_some() && expires_ms > 0 && first.sequence.0 == super::roster_sequence_count(room) {
         // All entries before the first message are roster events.
         set_expiry_of_all_spans(step.rows, id, room, expires_ms);
     }

@@ -123,7 +123,7 @@ impl Person {
 
     pub fn create(&self, subject: &str) -> Command {
         let event = Some(self.sign(&self.create_event(subject, PLAIN)));
-        Command::RoomCreate(RoomCreate { event, actor: Some(self.proof()), until_acked: true })
+        Command::RoomCreate(RoomCreate { event, actor: Some(self.proof()), until_acked: true, ..Default::default() })
     }
 
     pub fn group(&self, subject: &str, producer: &str, first_number: u64, bodies: &[&str]) -> PublishGroup {

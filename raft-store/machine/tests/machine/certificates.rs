@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use serde_json::{Value, json};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::ClusterId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{CertificatePut, GrantChange, UserChange};
@@ -15,7 +16,7 @@ use unibus_trust::{CertificateError, Certified, verify_certificates};
 
 use crate::common::{CLUSTER, Log, Person, user_add};
 use crate::invitations::{accept, invite, withdraw};
-use crate::plaintext::{code, meta};
+use crate::plaintext::{code, meta_at};
 use crate::quotas::{create, last_audit, remove};
 
 pub const ROOT: &str = "recovery";
@@ -227,7 +228,11 @@ fn grant_bob(log: &mut Log, filter: &str, removes: bool) {
 
 /// A cluster whose root has certified the admin alice, but not the member bob.
 pub fn rooted() -> Log {
-    let mut log = meta();
+    rooted_at(FEATURE_LEVEL)
+}
+
+pub fn rooted_at(level: u32) -> Log {
+    let mut log = meta_at(level);
     log.apply(user_add(&Person::new(ROOT), UserRole::Admin, 3));
     assert_eq!(put(&mut log, ROOT, &admin("alice")), Some(ErrorCode::Forbidden), "there is no root yet");
     assert_eq!(put(&mut log, ROOT, &admin(ROOT)), None);

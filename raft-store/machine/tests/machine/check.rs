@@ -37,7 +37,12 @@ fn meta() -> MemoryRows {
     log.apply(Command::ClusterInit(cluster_init(3)));
     log.apply(user_add(&alice, UserRole::Admin, 1));
     let Command::RoomCreate(create) = alice.create("a.b") else { unreachable!() };
-    log.apply(Command::RoomReserve(RoomReserve { event: create.event, actor: create.actor, shard: 1 }));
+    log.apply(Command::RoomReserve(RoomReserve {
+        event: create.event,
+        actor: create.actor,
+        shard: 1,
+        spare_admin: None,
+    }));
     rows_of(&log.machine).clone()
 }
 

@@ -162,3 +162,14 @@ fn a_restored_consumer_keeps_the_jobs_that_it_had_set_aside() {
     let restored = log.machine.saved_consumers(room_id(ROOM)).unwrap().remove(0);
     assert_eq!((restored.set_aside, restored.skipped), (saved.set_aside, saved.skipped));
 }
+
+#[test]
+fn a_copy_vouches_for_no_id_from_before_it_began() {
+    let mut log = new_room(Log::newest_shard());
+    log.pass(5_000);
+    let begun_ms = log.at_ms;
+    log.apply(begin("run"));
+    log.pass(5_000);
+    log.apply(finish());
+    assert_eq!(log.machine.ids_since_ms(room_id(ROOM)), begun_ms);
+}

@@ -20,7 +20,12 @@ fn at_noon() -> (Log, Person) {
     log.at_ms = NOON_MS;
     let policy = RoomPolicy { retention: Some(RoomRetention { max_age_ms: HOUR_MS, ..Default::default() }), ..PLAIN };
     let event = Some(alice.sign(&alice.create_event(ROOM, policy)));
-    log.apply(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.apply(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    }));
     send(&mut log, &alice, 1);
     (log, alice)
 }

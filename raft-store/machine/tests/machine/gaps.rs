@@ -28,7 +28,12 @@ fn work_queue_in(mut log: Log) -> Log {
     let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
     event.until_acked = Some(true);
     let event = Some(alice.sign(&event));
-    log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.answer(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    }));
     log.apply(put("alice", "work", ConsumerSettings::default()));
     log
 }

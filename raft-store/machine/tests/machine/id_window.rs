@@ -26,6 +26,7 @@ impl Scene {
             event: Some(event),
             actor: Some(alice.proof()),
             until_acked: true,
+            ..Default::default()
         }));
         Self { log, alice }
     }
@@ -88,4 +89,20 @@ fn a_shorter_window_forgets_only_the_older_ids_and_a_longer_one_brings_none_back
 
     assert_eq!(scene.send("c", "old"), "1 stored at 5");
     assert_eq!(scene.send("d", "young"), "1 duplicate of 2");
+}
+
+#[test]
+fn a_longer_window_has_all_ids_only_since_the_shorter_one_began() {
+    let mut scene = Scene::new(ID_WINDOW_LEVEL, None);
+    let since_ms = |scene: &Scene| scene.log.machine.ids_since_ms(room_id(ROOM));
+    scene.log.pass(2 * DAY_MS);
+    scene.choose(Some(10 * MINUTE_MS));
+    assert_eq!(since_ms(&scene), 0, "a shorter window is complete");
+
+    scene.choose(Some(60 * MINUTE_MS));
+    let expected_ms = scene.log.at_ms - 10 * MINUTE_MS + 1;
+    assert_eq!(since_ms(&scene), expected_ms);
+    scene.log.pass(MINUTE_MS);
+    scene.choose(Some(DAY_MS));
+    assert_eq!(since_ms(&scene), expected_ms);
 }

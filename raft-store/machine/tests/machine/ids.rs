@@ -7,7 +7,7 @@ use unibus_proto::log::proposal::Command;
 use unibus_proto::log::{FeatureLevel, PublishGroup};
 use unibus_proto::reason::Reason;
 use unibus_proto::v1::publish_outcome::Outcome;
-use unibus_proto::v1::{ContentDigest, ContentMatch, MessageId, RoomRole, RosterOp};
+use unibus_proto::v1::{ContentDigest, ContentMatch, MessageId, RoomRole, RosterOp, Upload};
 
 use crate::common::{Log, PLAIN, Person, producer_id, publish, room_id, short};
 
@@ -123,6 +123,28 @@ fn a_full_room_refuses_only_new_ids_and_names_a_window_that_frees_space() {
     assert_eq!(send(&mut log, &alice, "r", &[("c", "3")]), ["1 stored at 5"]);
 }
 
+#[test]
+fn a_file_that_a_full_room_has_refused_gets_the_same_cause_on_a_retry() {
+    let alice = Person::new("alice");
+    let mut log = shard(&alice);
+    let mut limits = Limits::default();
+    limits.room_ids = 1;
+    log.machine = log.machine.with_limits(limits);
+    send(&mut log, &alice, "p", &[("a", "1")]);
+
+    let mut part = alice.group(ROOM, "q", 1, &["content"]);
+    part.messages[0].part = true;
+    part.messages[0].upload = Some(Upload { id: 1, parts: 0, resumable: false });
+    assert_eq!(short(&log.publish(part)), ["1 stored at 2"]);
+    let mut file = group(&log, &alice, ("q", 2), &[("b", "a file")]);
+    file.messages[0].upload = Some(Upload { id: 1, parts: 1, resumable: false });
+    for _ in 0..2 {
+        let outcomes = log.publish(file.clone());
+        let Some(Outcome::Reject(reject)) = &outcomes[0].outcome else { panic!("{outcomes:?}") };
+        assert_eq!(reject.reason(), Some(Reason::TooManyIds), "{reject:?}");
+    }
+}
+
 /// Returns a shard at the feature `level` whose room has got 260,000 ids two minutes ago.
 fn busy_shard(level: u32) -> Log {
     let alice = Person::new("alice");
@@ -141,6 +163,9 @@ fn busy_shard(level: u32) -> Log {
 fn only_old_logs_forget_the_ids_of_a_busy_room_early() {
     for (level, oldest) in [(ID_LOG_LEVEL - 1, "1 stored at 260001"), (ID_LOG_LEVEL, "1 duplicate of 1")] {
         let mut log = busy_shard(level);
+        log.apply_unchecked(Command::FeatureLevel(FeatureLevel { level: ID_LOG_LEVEL }));
+        let since_ms = if level < ID_LOG_LEVEL { log.at_ms - 120_000 + 1 } else { 0 };
+        assert_eq!(log.machine.ids_since_ms(room_id(ROOM)), since_ms, "also after the upgrade");
         let again = group(&log, &Person::new("alice"), ("q", 1), &[("10001", ""), ("1", "")]);
         let answers = crate::common::outcomes(log.apply_unchecked(publish(vec![again])));
         assert_eq!(short(&answers[0]), ["1 duplicate of 10001", oldest]);

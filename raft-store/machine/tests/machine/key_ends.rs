@@ -2,6 +2,7 @@
 
 use prost::Message;
 use serde_json::{Value, json};
+use unibus_machine::level::KEY_HOLDERS_LEVEL;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::{End, EndedKeys, KeyId};
 use unibus_proto::log::KeyEndPut;
@@ -14,7 +15,7 @@ use unibus_proto::v1::{
 use unibus_trust::{CertificateError, is_void, learn_key_ends};
 
 use crate::certificates::{
-    ROOT, accepted, admin, certified, change, invitation, key, member, path, put, request_id, rooted,
+    ROOT, accepted, admin, certified, change, invitation, key, member, path, put, request_id, rooted, rooted_at,
 };
 use crate::common::{CLUSTER, Log, Person};
 use crate::plaintext::code;
@@ -133,6 +134,13 @@ fn ends_get_the_verdicts_of_the_shared_vectors() {
             false
         ),
         vector(
+            "a revoked admin who signs its own reinstatement",
+            &[],
+            &[by_root(end_of("alice", Access)), signed_by(admin("alice"), &lift_for_alice)],
+            certified_again,
+            true
+        ),
+        vector(
             "a permanent end stays",
             &[end_of("alice", Permanent)],
             &[by_root(lift_for_alice)],
@@ -175,6 +183,15 @@ fn only_a_key_that_is_given_up_ends_and_only_by_an_admin_who_stays() {
     let marks = log.machine.root().unwrap().key_ends;
     assert_eq!(put_end(&mut log, "alice", &KeyEnd { created_ms: 1, ..end_of("bob", Certificates) }), None);
     assert_eq!(log.machine.root().unwrap().key_ends, marks, "an earlier end changes nothing");
+}
+
+#[test]
+fn a_key_in_use_does_not_end_under_another_name() {
+    for (level, expected) in [(KEY_HOLDERS_LEVEL - 1, None), (KEY_HOLDERS_LEVEL, Some(ErrorCode::Forbidden))] {
+        let mut log = rooted_at(level);
+        let misnamed = KeyEnd { user: "nobody".into(), ..end_of("bob", Permanent) };
+        assert_eq!(put_end(&mut log, "alice", &misnamed), expected, "at level {level}");
+    }
 }
 
 #[test]

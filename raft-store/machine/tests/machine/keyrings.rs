@@ -65,6 +65,7 @@ impl Scene {
             event: Some(alice.sign(&event)),
             actor: Some(alice.proof()),
             until_acked: true,
+            ..Default::default()
         }));
         log.add_member(&alice, ROOM, &bob, RoomRole::Member);
         Self { log, alice, bob, number: 0 }

@@ -300,6 +300,7 @@ fn create_encrypted(creator: &Person, subject: &str) -> Command {
         event: Some(creator.sign(&event)),
         actor: Some(creator.proof()),
         until_acked: true,
+        ..Default::default()
     })
 }
 

@@ -4,6 +4,7 @@
 mod common;
 
 mod access;
+mod audit;
 mod backlog;
 mod batch;
 mod certificates;
@@ -36,6 +37,7 @@ mod restores;
 mod rollbacks;
 mod rules;
 mod script;
+mod spare_admin;
 mod state;
 mod stories;
 mod work_queues;

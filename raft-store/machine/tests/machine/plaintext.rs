@@ -16,9 +16,13 @@ const ENCRYPTED: RoomPolicy = RoomPolicy { encrypt: true, ..PLAIN };
 
 /// Meta at the newest level, with the admin alice and the member bob.
 pub fn meta() -> Log {
+    meta_at(FEATURE_LEVEL)
+}
+
+pub fn meta_at(level: u32) -> Log {
     let mut log = Log::new(GroupId::META);
     log.apply(Command::ClusterInit(cluster_init(1)));
-    log.apply(Command::FeatureLevel(FeatureLevel { level: FEATURE_LEVEL }));
+    log.apply(Command::FeatureLevel(FeatureLevel { level }));
     log.apply(user_add(&Person::new("alice"), UserRole::Admin, 1));
     log.apply(user_add(&Person::new("bob"), UserRole::Member, 2));
     log
@@ -41,13 +45,23 @@ pub fn code(reply: Reply) -> Option<ErrorCode> {
 fn reserve(log: &mut Log, subject: &str, policy: RoomPolicy) -> Option<ErrorCode> {
     let alice = Person::new("alice");
     let event = Some(alice.sign(&alice.create_event(subject, policy)));
-    code(log.answer(Command::RoomReserve(RoomReserve { event, actor: Some(alice.proof()), shard: 1 })))
+    code(log.answer(Command::RoomReserve(RoomReserve {
+        event,
+        actor: Some(alice.proof()),
+        shard: 1,
+        spare_admin: None,
+    })))
 }
 
 fn create(log: &mut Log, policy: RoomPolicy) -> Option<ErrorCode> {
     let alice = Person::new("alice");
     let event = Some(alice.sign(&alice.create_event("a.b", policy)));
-    code(log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true })))
+    code(log.answer(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    })))
 }
 
 fn signed(mut group: PublishGroup, signature: &str) -> PublishGroup {

@@ -288,7 +288,12 @@ fn an_open_segment_is_cut_before_it_is_full_once_nobody_reads_it() {
     let hour_ms = 3_600_000;
     let policy = RoomPolicy { retention: Some(RoomRetention { max_age_ms: hour_ms, ..Default::default() }), ..PLAIN };
     let event = Some(alice.sign(&alice.create_event("hour", policy)));
-    log.apply(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.apply(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    }));
     log.publish(alice.group("hour", "p", 1, &[&"x".repeat(9_000)]));
     let open = log.machine.group_row().segment;
     let cut = || Command::SegmentSealed(SegmentSealed { segment: open, ..SegmentSealed::default() });
@@ -442,7 +447,12 @@ fn what_a_device_has_sealed_last_is_known_for_a_day_however_short_its_producers_
     let (alice, mut log) = (Person::new("alice"), Log::shard());
     let policy = RoomPolicy { encrypt: true, persist: true, ..RoomPolicy::default() };
     let event = Some(alice.sign(&alice.create_event("a.b", policy)));
-    log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.answer(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    }));
     let room = common::room_id("a.b");
     for index in 0..100_u8 {
         // The beginning of a Megolm message.

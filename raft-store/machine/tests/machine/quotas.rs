@@ -24,7 +24,12 @@ fn set(log: &mut Log, actor: &str, change: QuotaChange) -> Option<ErrorCode> {
 pub fn create(log: &mut Log, creator: &str, subject: &str) -> Option<ErrorCode> {
     let creator = Person::new(creator);
     let event = Some(creator.sign(&creator.create_event(subject, PLAIN)));
-    code(log.answer(Command::RoomReserve(RoomReserve { event, actor: Some(creator.proof()), shard: 1 })))
+    code(log.answer(Command::RoomReserve(RoomReserve {
+        event,
+        actor: Some(creator.proof()),
+        shard: 1,
+        spare_admin: None,
+    })))
 }
 
 pub fn remove(log: &mut Log, subject: &str) {

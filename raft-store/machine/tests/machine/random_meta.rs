@@ -103,7 +103,12 @@ fn command(op: &Op) -> Command {
             let person = Person::new(USERS[user]);
             let mut event = person.create_event(ROOMS[room], common::PLAIN);
             event.room_id = room_id(ROOMS[id_of]).to_bytes();
-            Command::RoomReserve(RoomReserve { event: Some(person.sign(&event)), actor: Some(person.proof()), shard })
+            Command::RoomReserve(RoomReserve {
+                event: Some(person.sign(&event)),
+                actor: Some(person.proof()),
+                shard,
+                spare_admin: None,
+            })
         }
         Op::Activate { room } => Command::RoomActivate(RoomActivate { room_id: room_id(ROOMS[room]).to_bytes() }),
         Op::NodeAdd { request, node, replaces, actor: by } => Command::NodeAdd(NodeAdd {

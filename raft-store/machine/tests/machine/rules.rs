@@ -29,7 +29,12 @@ fn create_code(edit: impl FnOnce(&mut RosterEvent)) -> ErrorCode {
     let alice = alice();
     let mut event = alice.create_event("a.b", PLAIN);
     edit(&mut event);
-    let create = RoomCreate { event: Some(alice.sign(&event)), actor: Some(alice.proof()), until_acked: true };
+    let create = RoomCreate {
+        event: Some(alice.sign(&event)),
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    };
     Log::shard().refused(Command::RoomCreate(create)).error_code()
 }
 
@@ -145,7 +150,7 @@ fn a_room_of_a_device_that_expired_meanwhile_is_still_created() {
     meta.apply(Command::ClusterInit(cluster_init(3)));
     meta.apply(user_add(&alice, UserRole::Admin, 1));
     let Command::RoomCreate(create) = alice.create("a.b") else { unreachable!() };
-    let reserve = RoomReserve { event: create.event.clone(), actor: create.actor.clone(), shard: 1 };
+    let reserve = RoomReserve { event: create.event.clone(), actor: create.actor.clone(), shard: 1, spare_admin: None };
     meta.answer(Command::RoomReserve(reserve.clone()));
     let pending = meta.machine.pending_rooms(10);
     assert_eq!((pending[0].0, &pending[0].1.event), (room_id("a.b"), &create.event));
@@ -337,7 +342,12 @@ fn views_page_through_users_rooms_and_members() {
         meta.apply(user_add(person, UserRole::Admin, at as u8));
         let subject = format!("room.{}", person.handle);
         let Command::RoomCreate(create) = person.create(&subject) else { unreachable!() };
-        meta.apply(Command::RoomReserve(RoomReserve { event: create.event, actor: create.actor, shard: 1 }));
+        meta.apply(Command::RoomReserve(RoomReserve {
+            event: create.event,
+            actor: create.actor,
+            shard: 1,
+            spare_admin: None,
+        }));
     }
     let handles = |users: Vec<unibus_proto::v1::User>| users.into_iter().map(|user| user.handle).collect::<Vec<_>>();
     let bob: Handle = "bob".parse().unwrap();

@@ -74,7 +74,12 @@ impl Scene {
         let alice = Person::new("alice");
         let bob = Person::new("bob");
         let event = RosterEvent { keyrings: policy.encrypt.then_some(true), ..alice.create_event(ROOM, policy) };
-        let create = RoomCreate { event: Some(alice.sign(&event)), actor: Some(alice.proof()), until_acked: true };
+        let create = RoomCreate {
+            event: Some(alice.sign(&event)),
+            actor: Some(alice.proof()),
+            until_acked: true,
+            ..Default::default()
+        };
         log.answer(Command::RoomCreate(create));
         log.add_member(&alice, ROOM, &bob, RoomRole::Member);
         Self { log, alice, bob }

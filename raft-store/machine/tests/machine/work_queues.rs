@@ -20,7 +20,12 @@ fn add_waiting_jobs(mut log: Log, alice: &Person, bob: &Person) -> Log {
     let mut event = alice.create_event(ROOM, RoomPolicy { persist: true, ..RoomPolicy::default() });
     event.until_acked = Some(true);
     let event = Some(alice.sign(&event));
-    log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), until_acked: true }));
+    log.answer(Command::RoomCreate(RoomCreate {
+        event,
+        actor: Some(alice.proof()),
+        until_acked: true,
+        ..Default::default()
+    }));
     log.add_member(alice, ROOM, bob, RoomRole::Member);
     log.publish(alice.group(ROOM, "p", 1, &["a", "b"]));
     log

@@ -29,8 +29,8 @@ impl<E: Env> Service<E> {
         let mut findings = expiry_findings(&nodes, self.now_ms());
         if !self.inner.attention.is_development.load(Ordering::Relaxed) {
             findings.extend(self.overdue_backup_finding());
-            findings.extend(self.missing_root_finding());
         }
+        findings.extend(self.missing_root_finding());
         findings.extend(self.missing_spare_findings());
         findings.extend(nodes.iter().filter_map(outdated_bundle_finding));
         findings.extend(held_level_finding(&nodes));
@@ -78,9 +78,7 @@ impl<E: Env> Service<E> {
             kind: FindingKind::NoRoot,
             audience: Visibility::AdminsOnly,
             object: String::new(),
-            problem:
-                "the cluster has no root, so new devices take the nodes' word for keys, and rooms get no spare admin"
-                    .into(),
+            problem: "the cluster has no root, so clients refuse its encrypted and signed rooms".into(),
             remedy: "run `unibusctl trust init`".into(),
         })
     }

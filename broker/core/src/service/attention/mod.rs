@@ -104,8 +104,7 @@ pub(super) struct AttentionState {
 }
 
 impl<E: Env> Service<E> {
-    /// Marks this node as a development node (`unibus-node dev`), so that it does not warn about missing backups or a
-    /// missing root of trust.
+    /// Marks this node as a development node (`unibus-node dev`), so that it does not warn about missing backups.
     pub fn set_development(&self) {
         self.inner.attention.is_development.store(true, Ordering::Relaxed);
     }

@@ -16,7 +16,8 @@ use unibus_raft_store::env::Env;
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
 impl<E: Env> Service<E> {
-    /// Publishes the next version of the caller's device list.
+    /// Publishes the next version of the caller's device list. Unless it only adds devices, the answer names the nodes that
+    /// have not confirmed it. That holds for a repeated list too, whose first request may have lacked confirmations.
     pub async fn publish_device_list(
         &self,
         caller: &Caller,
@@ -28,7 +29,7 @@ impl<E: Env> Service<E> {
         let before = self.ended_devices(user);
         let (index, version) = self.store_device_list(user, list, &request.bundles).await?;
         let mut missing = Vec::new();
-        if self.ended_devices(user) != before {
+        if request.bundles.is_empty() || self.ended_devices(user) != before {
             missing =
                 self.wait_for_confirmations(&[GroupPosition { group: self.shards().of_user(user).0, index }]).await;
         }

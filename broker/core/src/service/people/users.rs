@@ -86,7 +86,8 @@ impl<E: Env> Service<E> {
         self.change_user(caller, "reinstate user", request_id, handle, UserRole::Unspecified, UserStatus::Active).await
     }
 
-    /// Replaces a user's key that was lost or stolen.
+    /// Replaces a user's key that was lost or stolen. If the request repeats the user's last change, and that is complete,
+    /// the nodes are only asked to confirm it.
     pub async fn rekey_user(&self, caller: &Caller, request: RekeyUserRequest) -> Outcome<RekeyUserResponse> {
         let admin = self.admin_permit(caller, "change the key of a user").await?;
         let (signer, device) = caller.user().map_err(|_| {
@@ -100,7 +101,13 @@ impl<E: Env> Service<E> {
         let proof =
             request.change.ok_or_else(|| Failure::invalid("change: not set, expected a signed change of a key"))?;
         let change = verify_key_change(self.inner.parts.identity.cluster, &proof)?;
-        check::parse_handle(&change.user)?;
+        let handle = check::parse_handle(&change.user)?;
+        self.shards().barrier(GroupId::META).await?;
+        let is_complete = |user: &User| user.key_change.as_ref() == Some(&proof) && user.status() == UserStatus::Active;
+        if let Some(user) = self.require_local_user(&handle).ok().filter(is_complete) {
+            let missing = self.write_fences_and_confirm(&Principal::User(handle)).await;
+            return Ok(RekeyUserResponse { user: Some(user), missing });
+        }
         if change.actor_user != signer.as_str() || change.actor_device != device.0[..] {
             return Err(Failure::forbidden(format!(
                 "change: it was signed by {}, expected {signer}",

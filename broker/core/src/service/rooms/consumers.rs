@@ -9,7 +9,7 @@ use tokio::task::yield_now;
 use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
-use unibus_proto::feature::FEATURE_LEVEL;
+use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, FETCH_WAIT_MAX, PAGE_BYTES_MAX};
 use unibus_proto::log::{
@@ -376,7 +376,7 @@ impl<E: Env> Service<E> {
         let target = self.authorize_consumer(caller, room.as_ref(), &name, action).await?;
         if uses_keyrings(&target.permit.row) {
             // The worker would fail at a job's keyring, and use up one of the job's deliveries at each restart.
-            require_client_level(caller)?;
+            require_client_level(caller, CLIENT_LEVEL)?;
         }
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         let mut response = FetchResponse::default();

@@ -37,7 +37,13 @@ impl<E: Env> Service<E> {
         let is_more = check::truncate_to_page(&mut members, AUDIENCE_PAGE_SIZE, Message::encoded_len);
         let next_page_token = if is_more { users[members.len() - 1].to_string() } else { String::new() };
         let roster = match after {
-            None => Some(self.roster_page(&permit, request.from_height, request.from_epoch, PAGE_DEFAULT as usize)?),
+            None => Some(self.roster_page(
+                caller,
+                &permit,
+                request.from_height,
+                request.from_epoch,
+                PAGE_DEFAULT as usize,
+            )?),
             Some(_) => None,
         };
         let (recovered_ms, keyring_id) = self.shards().group(permit.shard)?.view(|machine| {
@@ -233,22 +239,22 @@ fn refuse_older_client(caller: &Caller, found: GetKeyringResponse) -> Outcome<Ge
     let signed = found.keyring.as_ref().and_then(|stored| stored.keyring.as_ref());
     let level = signed.and_then(|signed| signed.decode_unverified::<Keyring>().ok()).map_or(0, |it| it.client_level);
     if level > caller.client_level() {
-        require_client_level(caller)?;
+        require_client_level(caller, CLIENT_LEVEL)?;
     }
     Ok(found)
 }
 
-/// Fails with `VERSION_SKEW` if the caller's client cannot read rooms with keyrings. Clients show the message, and
-/// neither retry the call nor wait for a key.
-pub(super) fn require_client_level(caller: &Caller) -> Outcome<()> {
+/// Fails with `VERSION_SKEW` if the caller's client is below the level that a room needs. Clients show the message,
+/// and neither retry the call nor wait for a key.
+pub(super) fn require_client_level(caller: &Caller, expected: u32) -> Outcome<()> {
     let found = caller.client_level();
-    if found >= CLIENT_LEVEL {
+    if found >= expected {
         return Ok(());
     }
     let (user, device) = caller.user()?;
     let message = format!(
-        "read an encrypted room: device {device} of {user} has signed in with a client of level {found}, expected \
-         {CLIENT_LEVEL}; upgrade this program's unibus SDK, or unibusctl, to the version of the nodes"
+        "read an encrypted or signed room: device {device} of {user} has signed in with a client of level \
+         {found}, expected {expected}; upgrade this program's unibus SDK, or unibusctl, to the version of the nodes"
     );
     Err(Failure::new(ErrorCode::VersionSkew, message))
 }

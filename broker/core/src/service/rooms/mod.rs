@@ -29,6 +29,7 @@ use std::time::Duration;
 use prost::Message;
 use unibus_machine::verify_roster;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::{RosterAppend, proposal::Command, reply::Reply};
@@ -41,7 +42,7 @@ use unibus_proto::v1::{
 };
 use unibus_proto::validate::check_id_window;
 use unibus_raft_store::env::Env;
-use unibus_trust::{RosterCheck, uses_keyrings, verify_create};
+use unibus_trust::{Creation, RosterCheck, uses_keyrings, verify_create, verify_spare_admin};
 
 use super::check::unexpected_reply;
 use super::permit::{Action, Permit, RoomLookup};
@@ -62,9 +63,31 @@ impl<E: Env> Service<E> {
         self.check_caller_is_event_author(caller, &creation.creator, creation.device.id, actor).await?;
         check_queue_is_stored(&creation.policy, creation.until_acked)?;
         check_chosen_id_window(&creation.policy, creation.id_window_ms)?;
-        let created = self.run_room_creation(creation.room, &creation.subject, event, actor).await?;
+        if let Some(addition) = &request.spare_admin {
+            self.check_spare_admin(&creation, addition, actor).await?;
+        }
+        let spare_admin = request.spare_admin.clone();
+        let created = self.run_room_creation(creation.room, &creation.subject, event, actor, spare_admin).await?;
         let permit = self.permit(caller, &RoomLookup::Id(creation.room), Action::Read).await?;
         Ok(CreateRoomResponse { room: Some(self.describe_room(&permit)), created })
+    }
+
+    /// Checks the event that adds the spare admin to a new room. Older nodes would create the room without it.
+    async fn check_spare_admin(&self, creation: &Creation, addition: &Signed, actor: &ActorProof) -> Outcome<()> {
+        if self.shards().feature_level() < FEATURE_LEVEL {
+            self.shards().barrier(GroupId::META).await?;
+        }
+        let level = self.shards().feature_level();
+        if level < FEATURE_LEVEL {
+            let message = format!(
+                "create room {} with a spare admin: found feature level {level}, expected {FEATURE_LEVEL}; upgrade \
+                 all nodes",
+                creation.subject
+            );
+            return Err(Failure::new(ErrorCode::VersionSkew, message));
+        }
+        verify_spare_admin(self.inner.parts.identity.cluster, creation, addition, actor)?;
+        self.check_added_member(&addition.decode_unverified()?).await
     }
 
     /// Returns the description of the room that the request names.
@@ -153,18 +176,23 @@ impl<E: Env> Service<E> {
             Ok(permit) => permit,
             Err(failure) => self.removed_room_permit(caller.user()?.0, &wanted).ok_or(failure)?,
         };
-        self.roster_page(&permit, request.from_height, request.from_epoch, size)
+        self.roster_page(caller, &permit, request.from_height, request.from_epoch, size)
     }
 
     /// Returns a page of a room's signed membership events and of its key rotations (epoch bumps), from the local
     /// replica.
     fn roster_page(
         &self,
+        caller: &Caller,
         permit: &Permit,
         from_height: u64,
         from_epoch: u64,
         size: usize,
     ) -> Outcome<ReadRosterResponse> {
+        // An older client would take two events at sequence 0 for a lie. It verifies no roster of other rooms.
+        if permit.row.spare_admin_at_creation && permit.row.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
+            keyrings::require_client_level(caller, CLIENT_LEVEL + 1)?;
+        }
         let (mut entries, mut bumps) = self.shards().group(permit.shard)?.view(|machine| {
             (machine.roster(permit.room, from_height, size + 1), machine.epoch_bumps(permit.room, from_epoch, size + 1))
         });
@@ -286,8 +314,8 @@ impl<E: Env> Service<E> {
                 "add {user}: the key fingerprint in the request does not match the user's current key, which may \
                  have been replaced; look up the user again, and repeat the request with the current fingerprint. A \
                  device that knows the earlier key must first run `unibusctl device verify DEVICE {user}`. A program \
-                 without a key store knows that key from its trust file; renew the file with `unibusctl trust export \
-                 --out FILE`, and restart the program"
+                 without a key store may know that key from its trust file; delete \"users\" there, or run `unibusctl \
+                 service refresh FILE` on its bundle, and restart the program"
             );
             return Err(Failure::new(ErrorCode::Invalid, message));
         }

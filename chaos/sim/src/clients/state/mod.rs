@@ -31,6 +31,7 @@ use unibus_sim_node::sim::random::Random;
 use unibus_sim_node::sim::runtime::SimRuntime;
 
 use super::keyrings::create_encrypted;
+use crate::root;
 use crate::run::{Run, liveness};
 
 /// The first client number of this module, above those of all other clients.
@@ -115,6 +116,7 @@ impl Site {
         let admin = run.client().await;
         let cards = users.each_ref().map(Identity::public_card);
         futures::future::try_join_all(cards.iter().map(|card| admin.add_user(card, UserRole::Member))).await?;
+        root::entitle(&admin, &users[0].handle, "state.>").await?;
 
         let load = run.load();
         let owner = load.connect(&run.platform(FIRST_CLIENT), &users[0], None).await;

@@ -16,6 +16,7 @@ use unibus_client::{Client, Item, Message, Publisher, RoomSettings, Start, Subsc
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{RoomPolicy, RoomRole, UserRole};
 use unibus_sim::clients::backups;
+use unibus_sim::root;
 use unibus_sim_node::invariants::Violation;
 use unibus_sim_node::sim::random::Random;
 
@@ -121,6 +122,8 @@ async fn play(config: &CanaryConfig, stage: &mut Stage, report: &mut CanaryRepor
     let [sealed, plain] = [(); 2].map(|()| word(&mut random));
     let keys = tempfile::tempdir_in(&config.floor.dir).map_err(|error| format!("make a directory: {error}"))?;
     let (alice, bob) = (Member::join(stage, "alice", &keys).await?, Member::join(stage, "bob", &keys).await?);
+    let entitled = root::entitle(stage.client(), &alice.identity.handle, "canary.>").await;
+    entitled.map_err(|error| format!("let alice create the rooms: {error}"))?;
     let rooms = Rooms::make(&alice, &bob).await?;
     for at in 0..stage.floor.nodes.len() {
         let (talk, deeds) = (rooms.talk(config.messages, [&sealed, &plain]), stage.act(at, Deed::Kill));

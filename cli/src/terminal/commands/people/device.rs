@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::ErrorCode;
-use unibus_host::files::{Root, root_path};
+use unibus_host::files::root_path;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd};
 
@@ -80,6 +80,7 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     let client = &cx.client;
     // The cluster's id is known after the first sign-in.
     client.who_am_i().await.during("add a device")?;
+    let root = client.find_root().await.during("add a device")?;
     let identity = client.identity();
     let device = identity.add_device(client.cluster_id(), now_ms(), fill, |device| apply_device_details(about, device));
     let device = device.ok_or_else(|| {
@@ -91,10 +92,7 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     })?;
     device.save(path).map_err(|error| creation_failure(&error))?;
     let added = async {
-        root::save_beside(path, client.root())?;
-        if identity.refuses_uncertified() {
-            Root::save_refusal_beside(path).map_err(|error| Failure::local(format!("add a device: {error}")))?;
-        }
+        root::save_beside(path, root)?;
         client.add_device(&device).await.during("add a device")
     };
     if let Err(error) = added.await {
@@ -110,7 +108,7 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     let shared = sealer.share_keyrings(device.device_id()).await.during(format!("share keys with device {id}"));
     let trust_file = trust::write_beside(cx, path, sealer.export_trust().await.during("export the trust file"));
     let keyrings = shared.as_ref().ok().map(|shared| shared.keyrings);
-    let root_file = client.root().map(|_| root_path(path).display().to_string());
+    let root_file = root.map(|_| root_path(path).display().to_string());
     let value = || {
         json!({
             "device": id,

@@ -16,7 +16,7 @@ use crate::terminal::context;
 pub async fn invite(args: &InviteArgs, global: &Global, out: Output) -> Result<()> {
     let input = NewInvitation { handle: args.handle.clone(), rooms: args.rooms.clone(), expires: args.expires };
     let invited = invitation::invite(&context(global, out)?, input).await?;
-    let token = invited.text();
+    let token = invited.token.to_text();
     let expires = rfc3339(invited.expires_ms);
     let value = || json!({ "handle": args.handle.as_str(), "token": token.as_str(), "expires": expires });
     out.report("invitation", value, &invited.summary())

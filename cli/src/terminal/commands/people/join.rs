@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use unibus_client::e2e::Joined;
 use unibus_client::{Client, ClientConfig, Credentials, Error, Situation, TokioPlatform, Unibus};
-use unibus_host::files::{FileError, Identity, InvitationToken, Profile, Root, trust_path, warn_if_exposed};
+use unibus_host::files::{FileError, Identity, InvitationToken, Profile, trust_path, warn_if_exposed};
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::v1::DeviceKind;
 
@@ -21,7 +21,6 @@ use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
-use crate::operations::people::invitation::CERTIFIED_ONLY_SUFFIX;
 use crate::operations::people::root::save_beside;
 use crate::operations::people::trust;
 use crate::operations::rooms::role_name;
@@ -34,7 +33,7 @@ const RETRY_REMEDY: &str = "run the same command again on this machine; it conti
 
 /// Runs `join`, and returns the exit code.
 pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
-    let (token, is_certified_only) = read_token(args.file.as_deref())?;
+    let token = read_token(args.file.as_deref())?;
     let profiles = ProfileStore::of_user()?;
     let name = args.name.clone().unwrap_or_else(|| token.user.to_string());
     let folder = profiles.folder_of(token.cluster);
@@ -51,10 +50,8 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     let joined = bus.keys().join_rooms(&token).await.map_err(to_join_failure)?;
     trust::write(&trust_path(&path), &joined.trust.to_text())?;
     // A repeated run keeps a root that was replaced since.
-    save_beside(&path, bus.client().root().or(joined.root))?;
-    if is_certified_only && !has_profile {
-        Root::save_refusal_beside(&path).map_err(|error| Failure::local(format!("{STEP}: {error}")))?;
-    }
+    let root = bus.identity().root().or(joined.root);
+    save_beside(&path, root)?;
     if !has_profile {
         let ca = path.with_extension("ca.crt");
         trust::write(&ca, &token.ca)?;
@@ -69,7 +66,9 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
         );
     }
 
-    root::warn_if_root_outdated(bus.client(), bus.client().root().or(joined.root), out).await;
+    if let Some(root) = root {
+        root::warn_if_root_outdated(bus.client(), root, out).await;
+    }
 
     let entered = joined.rooms.iter().filter(|(_, role)| role.is_ok());
     for (subject, _) in entered {
@@ -93,8 +92,7 @@ async fn lacks_state_keyrings(bus: &Unibus, room: &str) -> bool {
     state.share().await.is_ok_and(|shared| shared.unreadable > 0)
 }
 
-/// Reads the token. Also returns whether its inviter refuses the rooms of uncertified creators.
-fn read_token(file: Option<&Path>) -> Result<(InvitationToken, bool)> {
+fn read_token(file: Option<&Path>) -> Result<InvitationToken> {
     let is_token = |text: &str| InvitationToken::parse(text).is_ok();
     let text = match file.filter(|file| *file != Path::new("-")) {
         Some(file) if file.to_string_lossy().contains(InvitationToken::PREFIX) => {
@@ -107,11 +105,10 @@ fn read_token(file: Option<&Path>) -> Result<(InvitationToken, bool)> {
             .map_err(|error| Failure::local(format!("{STEP}: {}: {error}", file.display())))?,
         None => passphrase::prompt_secret("invitation token (not shown): ", is_token)?,
     };
-    let token = InvitationToken::parse(&text).map_err(|why| {
+    InvitationToken::parse(&text).map_err(|why| {
         Failure::usage(format!("{STEP}: {why}; nothing was changed"))
             .remedy("give this command the whole line that `unibusctl user invite` has printed")
-    })?;
-    Ok((token, text.contains(&format!(".{CERTIFIED_ONLY_SUFFIX}"))))
+    })
 }
 
 /// Returns whether an earlier run has already saved the profile `name`. Fails if that profile belongs to another

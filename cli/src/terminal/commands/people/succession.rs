@@ -166,7 +166,6 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
     cx.confirm(&consequence, user.as_str())?;
     let answer = replace_key(client, &card, readmits).await.during(format!("rekey user {user}"))?;
     pin_key(cx, &card).await?;
-    root::warn_if_missing(cx).await;
 
     let mut done = if readmits {
         readmit_with_new_key(client, &card).await.map_err(Failure::partly)?
@@ -225,7 +224,7 @@ async fn replace_key(
         Err(error) if may_continue && error.code == ErrorCode::AlreadyExists => {
             // A user who has never had another key has given the old file by mistake.
             let user = Some(before).filter(|user| user.key_change.is_some()).ok_or(error)?;
-            Ok(RekeyUserResponse { user: Some(user), ..RekeyUserResponse::default() })
+            client.confirm_rekey(user).await
         }
         replaced => replaced,
     }
@@ -245,9 +244,7 @@ fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
 /// Signs a user's schedules again with the user's new `identity`, so that they keep firing. It first saves the caller's
 /// root of trust next to the identity's `file`.
 async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
-    if let Some(root) = client.root() {
-        root.save_beside(file).map_err(|error| Failure::local(format!("save the root: {error}")))?;
-    }
+    root::save_beside(file, client.find_root().await.during("look up the root")?)?;
     let bus = Unibus::with_store(client.as_user(identity), KeyStore::in_memory());
     let mut resumed = with_retry_remedy(bus.resume_schedules().await, "resume schedules")?;
     resumed.left.retain(|(room, _)| done.left.iter().all(|(other, _)| other != room));

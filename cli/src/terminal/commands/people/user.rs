@@ -122,7 +122,6 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
         return Err(Failure::local(message).remedy(format!("unibusctl user reinstate {}", args.handle)));
     }
     pin_key(cx, &card).await?;
-    root::warn_if_missing(cx).await;
     out.json_or_text(
         "user_add",
         || {
@@ -133,9 +132,6 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
         },
         || card.fingerprint(),
     )?;
-    if let Some(root) = client.root() {
-        out.hint(format!("the key is certified; ask {} to run: unibusctl trust root {root}", args.handle));
-    }
     let what = if answer.created { "added" } else { "was there already" };
     out.hint(format!(
         "{} {what} as {}; stored on a majority of the nodes (entry {} of the cluster's metadata log)\nnext: unibusctl \
@@ -227,8 +223,9 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         );
         Vec::new()
     });
-    root::warn_if_missing(cx).await;
-    let root = cx.client.root().map(|root| root.to_string());
+    root::warn_if_replaced(cx).await;
+    // The steps above have reported a key store that cannot be read.
+    let root = cx.client.find_root().await.ok().flatten().map(|root| root.to_string());
     let chosen = cx.chosen;
     let identity = cx.client.identity();
     let fingerprint = identity.public_card().fingerprint();

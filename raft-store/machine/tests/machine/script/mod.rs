@@ -272,7 +272,12 @@ impl Story {
             "reserve" => {
                 let create = self.create(words);
                 let (event, actor) = (create.event, create.actor);
-                Command::RoomReserve(RoomReserve { event, actor, shard: words.number("shard").unwrap() as u32 })
+                Command::RoomReserve(RoomReserve {
+                    event,
+                    actor,
+                    shard: words.number("shard").unwrap() as u32,
+                    spare_admin: None,
+                })
             }
             "activate" => Command::RoomActivate(RoomActivate { room_id: room_id(words.at(0)).to_bytes() }),
             "forget" => {
@@ -394,7 +399,12 @@ impl Story {
         }
         self.say.learn(subject, &actor);
         let until_acked = knows_until_acked(words);
-        unibus_proto::log::RoomCreate { event: Some(actor.sign(&event)), actor: Some(actor.proof()), until_acked }
+        unibus_proto::log::RoomCreate {
+            event: Some(actor.sign(&event)),
+            actor: Some(actor.proof()),
+            until_acked,
+            ..Default::default()
+        }
     }
 
     fn roster(&mut self, words: &Words) -> RosterAppend {

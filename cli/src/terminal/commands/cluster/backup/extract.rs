@@ -121,7 +121,8 @@ impl<'a> Plan<'a> {
 
         let roster = verified.as_ref().map_or(&saved.members, |verified| &verified.members);
         let spare_admin = client.spare_admin().await?.map(|user| user.to_string());
-        let members = Box::pin(Members::check(client, &saved, roster)).await?;
+        let events = verified.as_ref().map(|verified| &verified.roster[..]);
+        let members = Box::pin(Members::check(client, &saved, roster, events)).await?;
         let replay =
             RosterReplay::new(&saved, &members, spare_admin.as_deref(), with_members, is_comeback, survey.first);
         if with_members {
@@ -268,10 +269,12 @@ impl<'a> Plan<'a> {
             return Ok(id);
         }
 
-        if there.head > there.roster_height {
+        // The spare admin's event may share sequence 0 with the creation.
+        let second = client.roster(id, 1).await.during(step)?;
+        let shares_sequence = second.first().is_some_and(|entry| entry.sequence == 0);
+        if there.head + u64::from(shares_sequence) > there.roster_height {
             return Err(conflict_error(new, "other messages"));
         }
-        Box::pin(client.complete_room(new)).await.during(step)?;
         let first = self.replay.first_state();
         let members = client.members(id).await.during(step)?;
         let is_expected = |user: &String| user == client.identity().handle.as_str() || first.members.contains(user);
@@ -297,8 +300,8 @@ impl<'a> Plan<'a> {
         out: Output,
     ) -> Result<Counts> {
         let new = &self.args.new_room;
-        if let Some(verified) = self.verified.as_ref().filter(|_| self.is_comeback) {
-            Box::pin(members::vouch_for_copy(client, new, id, &verified.members, out)).await?;
+        if self.verified.is_some() && self.is_comeback {
+            Box::pin(members::vouch_for_copy(client, new, id, out)).await?;
         }
         let held = match self.args.messages_only {
             true => Vec::new(),

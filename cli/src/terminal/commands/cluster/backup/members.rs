@@ -7,7 +7,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{RoomMember, RoomRole, RosterEvent, RosterOp, UserStatus};
+use unibus_proto::v1::{RoomMember, RoomRole, RosterEntry, RosterEvent, RosterOp, UserStatus};
 
 use super::omissions::Omissions;
 use super::saved_room::SavedRoom;
@@ -15,6 +15,8 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
 use crate::base::warning::WarningCode;
 use crate::session::{During, sealer};
+
+const LATER_STEP: &str = "read the changes of members since the backup";
 
 /// A user who can join the new room.
 #[derive(Clone)]
@@ -35,10 +37,23 @@ pub struct Members {
 }
 
 impl Members {
-    /// Compares the members in `roster` with the cluster's current users, and with the original room's later changes.
-    pub async fn check(client: &Client, saved: &SavedRoom, roster: &[RoomMember]) -> Result<Self> {
+    /// Compares the members in `roster` with the cluster's current users, and with the original room's later changes
+    /// as the nodes or this device know them. `entries` is the backup's roster if the room is encrypted or signed.
+    pub async fn check(
+        client: &Client,
+        saved: &SavedRoom,
+        roster: &[RoomMember],
+        entries: Option<&[RosterEntry]>,
+    ) -> Result<Self> {
         let sealer = sealer(client.clone())?;
-        let later_roles = fetch_later_roles(client, saved).await?;
+        let later = fetch_later_entries(client, saved).await?;
+        let mut later_roles = last_roles(&later);
+        if let Some(entries) = entries {
+            let removed = sealer.removed_members(saved.id, [entries, &later[..]].concat()).await.during(LATER_STEP)?;
+            later_roles.extend(removed.iter().map(|user| (user.to_string(), RoomRole::Unspecified)));
+        }
+
+        let has_root = client.find_root().await.during("look up the root")?.is_some();
         let mut members = Self::default();
         for member in roster.iter().filter(|member| member.user != client.identity().handle.as_str()) {
             let step = format!("look up member {}", member.user);
@@ -49,10 +64,10 @@ impl Members {
             };
             let mut key =
                 about.filter(|about| about.status() != UserStatus::Revoked).map(|about| sha256(&about.user_key));
-            if key.is_some() && client.root().is_some() {
+            if key.is_some() && has_root {
                 key = match Box::pin(sealer.fingerprint_of(&handle)).await {
                     Err(error) if error.code == ErrorCode::Forbidden => None,
-                    certified => certified.during(&step)?,
+                    certified => Some(certified.during(&step)?),
                 };
             }
 
@@ -85,68 +100,58 @@ impl Members {
     }
 }
 
-/// Returns the last role of each user whose membership changed after the backup; a removed member has none. The nodes keep
-/// the roster of a removed room for a while. It is not verified, because it can only take rights away.
-async fn fetch_later_roles(client: &Client, saved: &SavedRoom) -> Result<BTreeMap<String, RoomRole>> {
-    let mut roles = BTreeMap::new();
-    let mut height = saved.row.roster_height + 1;
+/// Fetches the roster's events from after the backup. The nodes keep the roster of a removed room for a while.
+async fn fetch_later_entries(client: &Client, saved: &SavedRoom) -> Result<Vec<RosterEntry>> {
+    let mut entries = Vec::new();
     loop {
-        let page = match client.roster(saved.id, height).await {
+        let page = match client.roster(saved.id, saved.row.roster_height + 1 + entries.len() as u64).await {
             Err(error)
                 if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden) =>
             {
                 Vec::new()
             }
-            page => page.during("read the changes of members since the backup")?,
+            page => page.during(LATER_STEP)?,
         };
         if page.is_empty() {
-            return Ok(roles);
+            return Ok(entries);
         }
-        height += page.len() as u64;
-        for event in page.into_iter().filter_map(|entry| entry.event?.decode_unverified::<RosterEvent>().ok()) {
-            let role = match event.op() {
-                RosterOp::Add | RosterOp::Role => event.role(),
-                RosterOp::Remove | RosterOp::Leave => RoomRole::Unspecified,
-                _ => continue,
-            };
-            roles.insert(event.subject_user, role);
-        }
+        entries.extend(page);
     }
 }
 
-/// Makes services accept the room `id` in place of the protected room of the same subject, whose members were `saved`.
-/// Their bundles pin the admins of that room as they were at the time of writing, so the caller certifies the copy. If the
-/// caller cannot, and may not be among those admins, it warns.
-pub async fn vouch_for_copy(
-    client: &Client,
-    subject: &Subject,
-    id: RoomId,
-    saved: &[RoomMember],
-    out: Output,
-) -> Result<()> {
+/// Returns the last role of each user whose membership `entries` change; a removed member has none. The events are not
+/// verified, because they can only take rights away.
+fn last_roles(entries: &[RosterEntry]) -> BTreeMap<String, RoomRole> {
+    let mut roles = BTreeMap::new();
+    for event in entries.iter().filter_map(|entry| entry.event.as_ref()?.decode_unverified::<RosterEvent>().ok()) {
+        let role = match event.op() {
+            RosterOp::Add | RosterOp::Role => event.role(),
+            RosterOp::Remove | RosterOp::Leave => RoomRole::Unspecified,
+            _ => continue,
+        };
+        roles.insert(event.subject_user, role);
+    }
+    roles
+}
+
+/// Certifies the caller's copy `id` of a protected room, so that it takes the original's place also for the devices and
+/// earlier bundles that pin the original. If the caller cannot certify, and services would refuse the copy, it warns.
+pub async fn vouch_for_copy(client: &Client, subject: &Subject, id: RoomId, out: Output) -> Result<()> {
     let step = format!("certify room {subject}");
-    let own_key = sha256(client.identity().user_key.as_bytes());
     let can_certify = match client.check_can_certify(&step).await {
         Err(error) if error.code == ErrorCode::Forbidden => false,
-        checked => checked.map(|()| client.root().is_some()).during(&step)?,
+        checked => checked.map(|()| true).during(&step)?,
     };
-    if can_certify {
-        let creation = client.room_creation(subject, id).await.during(&step)?;
-        if creation.fingerprint == own_key && creation.check_certifiable().is_ok() {
-            return client.certify_room(&creation).await.during(&step);
-        }
+    let creation = client.room_creation(subject, id).await.during(&step)?;
+    let is_own = creation.fingerprint == sha256(client.identity().user_key.as_bytes());
+    if can_certify && is_own && creation.check_certifiable().is_ok() {
+        return client.certify_room(&creation).await.during(&step);
     }
 
-    let was_admin =
-        saved.iter().any(|member| member.role() == RoomRole::Admin && member.key_fingerprint == own_key[..]);
-    let has_new_key = client.user(&client.identity().handle).await.during(&step)?.key_change.is_some();
-    if !was_admin || has_new_key {
-        let remedy = match client.root() {
-            Some(_) => format!("a certified admin of the cluster runs: unibusctl trust room {subject}"),
-            None => "run `unibusctl service refresh --forget-pins FILE` for each, and deploy it".into(),
-        };
+    if !creation.is_entitled {
         out.warn(WarningCode::RoomRefused.with(format!(
-            "services refuse the copy if their bundles pin {subject} from a time when your key was no admin of it; {remedy}"
+            "services refuse the copy, because you are not entitled to create {subject}; if they need it, an admin of \
+             the cluster runs: unibusctl trust room {subject}"
         )));
     }
     Ok(())

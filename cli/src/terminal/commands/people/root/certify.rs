@@ -7,7 +7,7 @@ use unibus_proto::v1::UserCertificate;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
-use crate::base::warning::WarningCode;
+use crate::base::warning::{Warning, WarningCode};
 use crate::operations::people::key_uses::describe_certificate;
 use crate::operations::people::root::former_root_warning;
 use crate::session::During;
@@ -16,11 +16,13 @@ use crate::terminal::confirm_loss;
 
 const STEP: &str = "certify users";
 
-/// The outcome of issuing certificates, which vouch for users' keys, to the users who lacked one.
+/// The outcome of certifying users and rooms.
 #[derive(Default)]
-pub struct CertifiedUsers {
+pub struct Outcome {
     /// Names of the users who were certified.
-    pub certified: Vec<String>,
+    pub users: Vec<String>,
+    /// Subjects of the rooms that were certified.
+    pub rooms: Vec<String>,
     /// Names of the users who remain uncertified, because their key was refused or not confirmed.
     pub uncertified: Vec<String>,
 }
@@ -33,13 +35,13 @@ pub async fn certify_uncertified_users(
     is_replaced: bool,
     global: &Global,
     out: Output,
-) -> Result<CertifiedUsers> {
+) -> Result<Outcome> {
     let client = bus.client();
     client.check_can_certify(STEP).await.during(STEP)?;
     let mut reported = client.list_uncertified().await.during(STEP)?;
     reported.retain(|it| named.is_empty() || named.iter().any(|user| user.as_str() == it.user));
 
-    let mut users = CertifiedUsers::default();
+    let mut outcome = Outcome::default();
     let mut shown = Vec::new();
     for reported in reported {
         let (user, certificate) = validate_proposed_certificate(reported)?;
@@ -47,29 +49,26 @@ pub async fn certify_uncertified_users(
         warning.iter().cloned().for_each(|warning| out.warn(warning));
         if warning.is_some() && !named.contains(&user) {
             out.warn(
-                WarningCode::UserUncertified
+                WarningCode::LeftOut
                     .with(format!("{user} is not certified unless you name it: unibusctl trust init --user {user}")),
             );
-            users.uncertified.push(certificate.user);
+            outcome.uncertified.push(certificate.user);
             continue;
         }
         let origin = match bus.keys().known(&user).await.during(STEP)? {
             Some(known) if certificate.key_fingerprint[..] != known.fingerprint => {
-                out.warn(WarningCode::UserUncertified.with(format!(
-                    "{user} is not certified, because the nodes report another key than this device knows; ask \
-                     {user} for their device id, run `unibusctl device verify ID {user}`, and repeat this command"
-                )));
-                users.uncertified.push(certificate.user);
+                out.warn(other_key_warning(&user));
+                outcome.uncertified.push(certificate.user);
                 continue;
             }
             Some(_) => "this device knows the key",
             None if is_replaced && global.yes && !named.contains(&user) => {
-                out.warn(WarningCode::UserUncertified.with(format!(
+                out.warn(WarningCode::LeftOut.with(format!(
                     "{} is not certified, because only the nodes name this key, and the earlier root may have added \
                      it; if it is genuine: unibusctl trust init --user {user}",
                     describe_certificate(&certificate)
                 )));
-                users.uncertified.push(certificate.user);
+                outcome.uncertified.push(certificate.user);
                 continue;
             }
             None => "only the nodes name this key",
@@ -78,7 +77,7 @@ pub async fn certify_uncertified_users(
         shown.push(certificate);
     }
     if shown.is_empty() {
-        return Ok(users);
+        return Ok(outcome);
     }
 
     let number = count(shown.len() as u64, "user");
@@ -88,21 +87,29 @@ pub async fn certify_uncertified_users(
     );
     if let Err(failure) = confirm_loss(global, out, &consequence, "certify") {
         out.notify(format!("{}\nto certify only some of them: unibusctl trust init --user NAME", failure.message));
-        users.uncertified.extend(shown.into_iter().map(|certificate| certificate.user));
-        return Ok(users);
+        outcome.uncertified.extend(shown.into_iter().map(|certificate| certificate.user));
+        return Ok(outcome);
     }
     for certificate in shown {
         let user = certificate.user.clone();
         client.certify(certificate).await.during(format!("certify {user}"))?;
-        users.certified.push(user);
+        outcome.users.push(user);
     }
     out.hint(format!("certified {number}"));
-    Ok(users)
+    Ok(outcome)
+}
+
+/// Returns the warning for a user who stays uncertified, because this device knows another key than the nodes report.
+pub fn other_key_warning(user: &Handle) -> Warning {
+    WarningCode::UserKeyChanged.with(format!(
+        "{user} is not certified, because the nodes report another key than this device knows; ask {user} for their \
+         device id, run `unibusctl device verify ID {user}`, and repeat this command"
+    ))
 }
 
 /// Validates the unsigned user certificate that a node proposes, and drops all fields that the admin does not see
 /// before signing. Rejects malformed names, keys and filters, with which a node could fake what the terminal shows.
-fn validate_proposed_certificate(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
+pub fn validate_proposed_certificate(reported: UserCertificate) -> Result<(Handle, UserCertificate)> {
     let UserCertificate { user, key_fingerprint, is_admin, creates, .. } = reported;
     let has_filters = creates.iter().all(|filter| filter.parse::<SubjectFilter>().is_ok());
     let handle =

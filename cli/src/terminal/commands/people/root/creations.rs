@@ -25,7 +25,6 @@ const CERTIFY_CONFIRMATION_TEXT: &str =
 pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -> Result<Exit> {
     let bus = bus(Session::open(global, out)?.client)?;
     let client = bus.client();
-    super::fetch_root_certificate(client, STEP).await?;
     client.check_can_certify(STEP).await?;
 
     let mut creations = Vec::new();
@@ -43,79 +42,51 @@ pub async fn certify_rooms(args: &TrustRoomArgs, global: &Global, out: Output) -
     Ok(Exit::Done)
 }
 
-/// The caller's rooms, and which of them the caller trusted before `trust init` ran.
-pub struct PriorTrust<'a> {
-    /// A client with the root of trust that the caller's credentials had before `trust init`, if any.
-    client: &'a Client,
-    rooms: Vec<Subject>,
-    /// The rooms whose membership history this device had verified and saved (pinned) before `trust init`.
-    ///
-    /// Empty if the credentials already had a root of trust. A pin then proves nothing, because a person's device also
-    /// pins rooms that services rightly refuse.
-    pinned: Vec<Subject>,
-}
+/// Asks the caller to certify those of the caller's rooms that services would refuse, because their creator's key is no
+/// longer a user's, or because only the root of the `earlier` client covered them. Returns the subjects of the rooms that
+/// were certified. Skips the rooms of `uncertified` users, who must be certified first.
+pub async fn offer_room_certificates(
+    earlier: &Client,
+    bus: &Unibus,
+    uncertified: &[String],
+    global: &Global,
+    out: Output,
+) -> Result<Vec<String>> {
+    let users = bus.client().list_users().await.during(STEP)?;
+    let mut listed = bus.client().list_rooms(None).await.during("list your rooms")?;
+    listed.retain(|room| !is_scratch_room(&room.subject));
+    let rooms = listed.iter().filter_map(|room| room.subject.parse().ok()).collect();
 
-impl<'a> PriorTrust<'a> {
-    /// Lists the caller's rooms, and notes for which of them this device has already saved (pinned) the membership
-    /// history. Call it before any room is opened, because opening a room pins it.
-    pub async fn read(client: &'a Client) -> Result<Self> {
-        let mut listed = client.list_rooms(None).await.during("list your rooms")?;
-        listed.retain(|room| !is_scratch_room(&room.subject));
-        let rooms: Vec<Subject> = listed.iter().filter_map(|room| room.subject.parse().ok()).collect();
-        let keys = bus(client.clone())?.keys();
-        let mut pinned = Vec::new();
-        for subject in &rooms {
-            if client.root().is_none() && keys.has_pin(subject).await.during(STEP)? {
-                pinned.push(subject.clone());
-            }
+    let mut offered = Vec::new();
+    let mut left = Vec::new();
+    for creation in rooms_needing_certificate(bus.client(), rooms).await? {
+        let before = earlier.creation_of(&creation.subject).await.during(STEP)?;
+        let was_entitled = before.is_entitled && before.hash == creation.hash;
+        let has_key =
+            |user: &&User| user.status() == UserStatus::Active && sha256(&user.user_key) == creation.fingerprint;
+        if users.iter().find(has_key).is_some_and(|user| !was_entitled || uncertified.contains(&user.handle)) {
+            continue;
         }
-        Ok(Self { client, rooms, pinned })
+
+        match Box::pin(print_creator_and_members(bus, &creation, out)).await {
+            Ok(()) if !global.yes || was_entitled => offered.push(creation),
+            Ok(()) => left.push(creation),
+            Err(failure) => out.warn(WarningCode::StepFailed.with(failure.message)),
+        }
     }
 
-    /// Asks the caller to certify the rooms that services would refuse because no certified user has created them.
-    /// Returns the subjects of the rooms that were certified. Skips the rooms of `uncertified` users, who must be
-    /// certified first.
-    pub async fn offer_room_certificates(
-        self,
-        bus: &Unibus,
-        uncertified: &[String],
-        global: &Global,
-        out: Output,
-    ) -> Result<Vec<String>> {
-        let users = bus.client().list_users().await.during(STEP)?;
-        let mut offered = Vec::new();
-        let mut left = Vec::new();
-        for creation in rooms_needing_certificate(bus.client(), self.rooms).await? {
-            let subject = &creation.subject;
-            let before = self.client.creation_of(subject).await.during(STEP)?;
-            let was_entitled = before.is_entitled && before.hash == creation.hash;
-            let has_key =
-                |user: &&User| user.status() == UserStatus::Active && sha256(&user.user_key) == creation.fingerprint;
-            if users.iter().find(has_key).is_some_and(|user| !was_entitled || uncertified.contains(&user.handle)) {
-                continue;
-            }
-
-            let was_pinned = self.pinned.contains(subject) && (creation.policy.encrypt || creation.policy.sign);
-            match Box::pin(print_creator_and_members(bus, &creation, out)).await {
-                Ok(is_verified) if !global.yes || was_entitled || (was_pinned && is_verified) => offered.push(creation),
-                Ok(_) => left.push(creation),
-                Err(failure) => out.warn(WarningCode::StepFailed.with(failure.message)),
-            }
-        }
-
-        if !offered.is_empty() && confirm_loss(global, out, CERTIFY_CONFIRMATION_TEXT, "certify").is_err() {
-            left.append(&mut offered);
-        }
-        if !left.is_empty() {
-            let subjects: Vec<_> = left.iter().map(|creation| creation.subject.as_str()).collect();
-            out.warn(WarningCode::RoomRefused.with(format!(
-                "services refuse some rooms whose creators cannot be certified. If they are genuine and services \
-                 need them, run: unibusctl trust room {}",
-                subjects.join(" ")
-            )));
-        }
-        sign_room_certificates(bus.client(), &offered, out).await
+    if !offered.is_empty() && confirm_loss(global, out, CERTIFY_CONFIRMATION_TEXT, "certify").is_err() {
+        left.append(&mut offered);
     }
+    if !left.is_empty() {
+        let subjects: Vec<_> = left.iter().map(|creation| creation.subject.as_str()).collect();
+        out.warn(WarningCode::RoomRefused.with(format!(
+            "services refuse some rooms whose creators cannot be certified. If they are genuine and services need \
+             them, run: unibusctl trust room {}",
+            subjects.join(" ")
+        )));
+    }
+    sign_room_certificates(bus.client(), &offered, out).await
 }
 
 /// Finds those `rooms` that services refuse until an admin certifies them, and returns who created each and when.
@@ -144,9 +115,8 @@ pub async fn sign_room_certificates(client: &Client, creations: &[RoomCreation],
     Ok(subjects)
 }
 
-/// Prints a room's creator and members. Returns true if the members were verified, and false if the caller may not see
-/// them.
-async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<bool> {
+/// Prints a room's creator and, if the caller may see them, its verified members.
+async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: Output) -> Result<()> {
     let RoomCreation { subject, creator, policy, .. } = creation;
     let kind = if policy.encrypt { "encrypted" } else { "plaintext" };
     let key = describe_key(bus.client(), creator, creation.fingerprint).await?;
@@ -155,7 +125,7 @@ async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: O
     let members = match bus.keys().members_after(creation).await {
         Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => {
             out.notify("  you may not see its members");
-            return Ok(false);
+            return Ok(());
         }
         members => members.during(format!("certify room {subject}"))?,
     };
@@ -166,7 +136,7 @@ async fn print_creator_and_members(bus: &Unibus, creation: &RoomCreation, out: O
         };
         out.notify(format!("  {}  {key}", role_name(member.role())));
     }
-    Ok(true)
+    Ok(())
 }
 
 async fn describe_key(client: &Client, user: &Handle, key: [u8; 32]) -> Result<String> {

@@ -1,9 +1,10 @@
 //! The command `trust init`, which creates or replaces the cluster's root of trust.
 //!
-//! The root's bundle is saved before the cluster hears of it, and the caller's credentials get the root last. A repeated
-//! run therefore finds the bundle, and continues with the same key.
+//! The root's bundle is saved before the cluster hears of it. A repeated run therefore finds the bundle, and continues
+//! with the same key.
 
 use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -13,6 +14,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceKind, RoomRole, User, UserStatus};
 
+use super::upgrade::Existing;
 use super::{certify, creations, rooms};
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
@@ -20,11 +22,11 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::ending::{Aftermath, warn_of_revived_keys};
-use crate::operations::people::root::{ADOPT_ROOT_ADVICE, remove_replaced_root, save_beside};
+use crate::operations::people::ending::{Aftermath, Consent, warn_of_revived_keys};
+use crate::operations::people::root::{REPLACE_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::operations::people::service::shares_certificate;
 use crate::operations::people::succession::try_list;
-use crate::session::{self, During};
+use crate::session::During;
 use crate::terminal::args::{Global, TrustInitArgs};
 use crate::terminal::confirm_loss;
 use crate::terminal::context;
@@ -32,8 +34,7 @@ use crate::terminal::context;
 const STEP: &str = "set up the root";
 const ROOT_USER_NAME: &str = "recovery";
 
-/// Runs `trust init`, which creates or replaces the cluster's root of trust, and then offers to certify users and
-/// rooms.
+/// Runs `trust init`, which creates or replaces the cluster's root of trust, and certifies users and rooms.
 pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<Exit> {
     let cx = &context(global, out)?;
     let client = &cx.client;
@@ -43,33 +44,46 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         let message = format!("--user {unknown}: there is no such user; nothing was changed");
         return Err(Failure::usage(message).remedy("unibusctl user list"));
     }
+    let own_root = client.find_root().await.during(STEP)?;
     let reported_root = client.cluster_root().await.during(STEP)?;
     let reported_root = reported_root.and_then(|root| root.fingerprint[..].try_into().ok()).map(Root);
 
-    let (root, file) = match client.root().filter(|own| reported_root == Some(*own) && !args.replace) {
+    let default = if args.replace { "new-recovery.credentials" } else { "recovery.credentials" };
+    let bundle_file = args.out.clone().unwrap_or_else(|| PathBuf::from(default));
+    let marker = unfinished_marker(&bundle_file);
+    let is_first_root = match args.replace {
+        true => own_root.is_none(),
+        false => reported_root.is_none() || (marker.exists() && bundle_file.exists()),
+    };
+    if is_first_root && !args.users.is_empty() {
+        let message = "--user: the cluster's first root certifies all users together; nothing was changed";
+        return Err(Failure::usage(message).remedy("revoke the users who should have no access, and omit --user"));
+    }
+    let existing = match is_first_root {
+        true => Some(Box::pin(Existing::read(client, &users, out)).await?),
+        false => None,
+    };
+
+    let (root, file) = match own_root.filter(|own| reported_root == Some(*own) && !args.replace && !is_first_root) {
         Some(root) => (root, None),
         None => {
-            let default = if args.replace { "new-recovery.credentials" } else { "recovery.credentials" };
-            let file = args.out.clone().unwrap_or_else(|| PathBuf::from(default));
-            let creation = RootCreation { cx, args, file: &file, users: &users, reported_root };
-            (Box::pin(creation.run(global, out)).await?, Some(file.display().to_string()))
+            let existing = existing.as_ref();
+            let creation =
+                RootCreation { cx, args, file: &bundle_file, users: &users, own_root, reported_root, existing };
+            (Box::pin(creation.run(global, out)).await?, Some(bundle_file.display().to_string()))
         }
     };
     let bus = super::bus_trusting_root(cx, root)?;
-    let certificate = super::fetch_root_certificate(bus.client(), STEP).await?;
-    let earlier = creations::PriorTrust::read(client).await.map_err(Failure::partly)?;
-    // The caller's rooms are not certified under the new root yet, so the check of their creators must not get in the way.
-    let lenient = client.identity().clone().with_root(Some(root)).refusing_uncertified(false);
-    let is_removed =
-        !remove_replaced_root(cx, &session::bus(client.as_user(lenient))?, client.root()).await?.has_failed;
-    if client.root() != Some(root) {
-        match super::identity_file(cx) {
-            Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
-            None => out.warn(
-                WarningCode::RootMismatch
-                    .with(format!("your credentials lack the root until you set UNIBUS_TRUST_ROOT={root}")),
-            ),
-        }
+    let certificate = bus.client().root_certificate().await.during(STEP)?;
+    let removal = remove_replaced_root(cx, &super::bus_for_removal(cx, root)?, own_root).await?;
+    match super::identity_file(cx) {
+        Some(_) if client.identity().root() == Some(root) => {}
+        Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,
+        None if own_root.is_none_or(|own| own == root) => {}
+        None => out.warn(
+            WarningCode::RootMismatch
+                .with(format!("your credentials have the earlier root until you set UNIBUS_TRUST_ROOT={root}")),
+        ),
     }
     // The creation of a root has already described it.
     if file.is_none() {
@@ -77,29 +91,32 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     }
 
     Box::pin(warn_of_revived_keys(cx, &bus, &users)).await.map_err(Failure::partly)?;
-    let users = certify::certify_uncertified_users(&bus, &args.users, args.replace, global, out)
-        .await
-        .map_err(Failure::partly)?;
-    let certified_rooms = match args.users.is_empty() {
-        true => Box::pin(earlier.offer_room_certificates(&bus, &users.uncertified, global, out))
-            .await
-            .map_err(Failure::partly)?,
-        false => Vec::new(),
+    let certified = match existing {
+        Some(existing) => Box::pin(existing.certify(bus.client(), out)).await,
+        None => Box::pin(certify_missing(client, &bus, args, global, out)).await,
     };
-    Box::pin(end_lost_keys(cx, &bus, &args.users)).await.map_err(Failure::partly)?;
+    let certified = certified.map_err(Failure::partly)?;
+    Box::pin(end_lost_keys(cx, &bus, &args.users, is_first_root)).await.map_err(Failure::partly)?;
+    // The question about the first root has covered the spare admin.
+    let consent = Global { yes: global.yes || is_first_root, ..global.clone() };
     let offered = match args.no_spare_admin || !args.users.is_empty() {
         true => rooms::SpareAdminOutcome::default(),
-        false => rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?,
+        false => rooms::offer_spare_admin(&bus, &certificate, &removal.rooms, &consent, out)
+            .await
+            .map_err(Failure::partly)?,
     };
+    if is_first_root {
+        fs::remove_file(&marker).map_err(|error| file_failure(&marker, &error).partly())?;
+    }
 
     let value = json!({
         "root": root.to_string(),
         "user": certificate.user.as_str(),
         "spare_admin": certificate.is_spare_admin,
         "credentials_file": file,
-        "certified": users.certified,
-        "uncertified": users.uncertified,
-        "certified_rooms": certified_rooms,
+        "certified": certified.users,
+        "uncertified": certified.uncertified,
+        "certified_rooms": certified.rooms,
         "rooms": offered.added,
     });
     out.json_or_text("trust_init", || value, || root.to_string())?;
@@ -110,22 +127,60 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         );
     }
     if let Some(file) = file {
-        out.hint(format!(
-            "next: move {file} off this machine. Existing services need `unibusctl service refresh`, and people and \
-             agents run: unibusctl trust root {root}{}",
-            if args.replace { " --replace" } else { "" }
-        ));
+        let others = match own_root.is_some_and(|own| own != root) {
+            true => format!(
+                ". Services need `unibusctl service refresh`, and people and agents run: unibusctl trust root {root} \
+                 --replace"
+            ),
+            false => String::new(),
+        };
+        out.hint(format!("next: move {file} off this machine{others}"));
     }
-    Ok(if is_removed && users.uncertified.is_empty() && !offered.has_failed { Exit::Done } else { Exit::Partly })
+    let is_complete = !removal.has_failed && certified.uncertified.is_empty() && !offered.has_failed;
+    Ok(if is_complete { Exit::Done } else { Exit::Partly })
+}
+
+/// Returns the path of the empty file that lies beside the bundle of a cluster's first root until the existing users and
+/// rooms are certified. Only a run that finds it may certify rooms whatever their creators' rights.
+fn unfinished_marker(bundle: &Path) -> PathBuf {
+    let mut path = bundle.as_os_str().to_owned();
+    path.push(".unfinished");
+    path.into()
+}
+
+fn file_failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::local(format!("{STEP}: {}: {error}", path.display()))
+}
+
+/// Offers to certify the users and rooms that lack a certificate under the root of `bus`. `earlier` has the root that the
+/// caller trusted before this command.
+async fn certify_missing(
+    earlier: &Client,
+    bus: &Unibus,
+    args: &TrustInitArgs,
+    global: &Global,
+    out: Output,
+) -> Result<certify::Outcome> {
+    let mut outcome = certify::certify_uncertified_users(bus, &args.users, args.replace, global, out).await?;
+    if args.users.is_empty() {
+        let offer = creations::offer_room_certificates(earlier, bus, &outcome.uncertified, global, out);
+        outcome.rooms = Box::pin(offer).await?;
+    }
+    Ok(outcome)
 }
 
 /// Signs the ends that are due for the `named` users, or for all users if `named` is empty. That includes a root that
-/// was just replaced.
-async fn end_lost_keys(cx: &Context, bus: &Unibus, named: &[Handle]) -> Result<()> {
+/// was just replaced. With `is_confirmed`, the caller has just vouched for all users and rooms.
+async fn end_lost_keys(cx: &Context, bus: &Unibus, named: &[Handle], is_confirmed: bool) -> Result<()> {
     let mut users = bus.client().list_unended().await.during("list the keys that have not ended")?;
     users.retain(|user| named.is_empty() || named.contains(user));
+    let consent = match (is_confirmed, named.is_empty()) {
+        (true, _) => Consent::Given,
+        (false, false) => Consent::Assumable,
+        (false, true) => Consent::InPerson,
+    };
     for user in &users {
-        Aftermath::on(bus.clone(), cx, user, Ending::Reported).genuine_if(!named.is_empty()).run().await;
+        Aftermath::on(bus.clone(), cx, user, Ending::Reported).with_consent(consent).run().await;
     }
     Ok(())
 }
@@ -136,8 +191,12 @@ struct RootCreation<'a> {
     args: &'a TrustInitArgs,
     file: &'a Path,
     users: &'a [User],
+    /// The root that the caller trusts so far.
+    own_root: Option<Root>,
     /// The cluster's current root of trust as a node reports it, unverified. `None` if the node reports none.
     reported_root: Option<Root>,
+    /// The users and rooms that the cluster's first root takes over. `None` for a replacement.
+    existing: Option<&'a Existing>,
 }
 
 impl RootCreation<'_> {
@@ -150,7 +209,7 @@ impl RootCreation<'_> {
         let name = &bundle.identity.handle;
         let root = Root::of(&bundle.identity);
         let earlier: Vec<Root> =
-            [client.root(), self.reported_root].into_iter().flatten().filter(|it| *it != root).collect();
+            [self.own_root, self.reported_root].into_iter().flatten().filter(|it| *it != root).collect();
         self.validate_new_root(root, &earlier)?;
 
         let holders = self.users.iter().filter(|user| earlier.contains(&Root(sha256(&user.user_key))));
@@ -160,11 +219,16 @@ impl RootCreation<'_> {
         }
         if self.reported_root == Some(root) {
             out.notify(format!("note: {file} has the cluster's root already, so no other root is created"));
-        } else {
+        }
+        if self.reported_root != Some(root) || self.existing.is_some() {
             out.notify(self.describe_consequences(name, &revoked));
             confirm_loss(global, out, &format!("the key of {name} will be the cluster's root"), name.as_str())?;
         }
 
+        let marker = unfinished_marker(self.file);
+        if self.existing.is_some() {
+            fs::write(&marker, "").map_err(|error| file_failure(&marker, &error))?;
+        }
         if is_new {
             bundle.save(self.file).map_err(|error| Failure::local(format!("{STEP}: {error}")))?;
         }
@@ -175,6 +239,7 @@ impl RootCreation<'_> {
         {
             if is_new && failure.happened == Happened::No && is_identity_unregistered(client, &bundle.identity).await {
                 fs::remove_file(self.file).ok();
+                fs::remove_file(&marker).ok();
                 return Err(failure);
             }
             return Err(failure.partly().remedy(again));
@@ -194,7 +259,7 @@ impl RootCreation<'_> {
     fn validate_new_root(&self, root: Root, earlier: &[Root]) -> Result<()> {
         let client = &self.cx.client;
         let is_revoked = |user: &User| sha256(&user.user_key) == root.0 && user.status() == UserStatus::Revoked;
-        let (found, remedy) = match (client.root(), self.reported_root) {
+        let (found, remedy) = match (self.own_root, self.reported_root) {
             _ if self.users.iter().any(is_revoked) => (
                 format!("{} has an earlier root, whose user is revoked", self.file.display()),
                 "move that file away, and run the same command again".into(),
@@ -210,7 +275,7 @@ impl RootCreation<'_> {
                     .into(),
             ),
             _ if earlier.is_empty() || self.args.replace => return Ok(()),
-            (None, _) => ("the cluster has a root, but your credentials lack it".into(), ADOPT_ROOT_ADVICE.into()),
+            (None, _) => ("another admin has just created a root".into(), "run the same command again".into()),
             (Some(own), None) => (
                 format!("your credentials have the root {own}, but the cluster reports none"),
                 "after a restore, give that root's bundle with --out FILE; if the bundle is lost, add --replace".into(),
@@ -218,7 +283,7 @@ impl RootCreation<'_> {
             (Some(own), Some(_)) => (
                 format!("your credentials have the root {own}, but the cluster reports another"),
                 format!(
-                    "{ADOPT_ROOT_ADVICE} --replace   (if a restore has lost your root, add --replace \
+                    "{REPLACE_ROOT_ADVICE}   (if a restore has lost your root, add --replace \
                      --out ITS_BUNDLE instead)"
                 ),
             ),
@@ -239,6 +304,7 @@ impl RootCreation<'_> {
                 self.file.display()
             ),
         }];
+        lines.extend(self.existing.iter().flat_map(|existing| existing.describe(!self.args.no_spare_admin)));
         lines.extend(revoked.iter().map(|user| {
             format!("The earlier root, {user}, will be revoked. All people and services will need the new root.")
         }));
@@ -259,7 +325,7 @@ impl RootCreation<'_> {
             Ok(bundle) if bundle.identity.root() != Some(Root::of(&bundle.identity)) => {
                 format!("it is the bundle of {}, who is no root", bundle.identity.handle)
             }
-            Ok(bundle) if bundle.identity.root() == self.cx.client.root() => return Ok(Some(bundle)),
+            Ok(bundle) if bundle.identity.root() == self.own_root => return Ok(Some(bundle)),
             Ok(bundle) if shares_certificate(&bundle.ca, self.cx.credentials.ca()) => return Ok(Some(bundle)),
             Ok(_) => "it is the root of another cluster".into(),
             Err(error) => error.to_string(),

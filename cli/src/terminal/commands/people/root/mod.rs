@@ -5,6 +5,7 @@ pub mod creations;
 mod init;
 mod rooms;
 mod show;
+mod upgrade;
 
 use std::path::PathBuf;
 
@@ -16,7 +17,7 @@ use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::root::{ADOPT_ROOT_ADVICE, remove_replaced_root, save_beside};
+use crate::operations::people::root::{REPLACE_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::session::{During, bus};
 use crate::terminal::args::{Global, TrustRootArgs};
 use crate::terminal::context;
@@ -25,40 +26,37 @@ pub use creations::certify_rooms;
 pub use init::init;
 pub use show::show;
 
-/// Runs `trust root`, which saves a root of trust in the caller's credentials, or prints the saved one.
-pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
+/// Runs `trust root`, which saves a root of trust in the caller's credentials, or prints the one that the caller trusts.
+pub async fn save_or_print_root(args: &TrustRootArgs, global: &Global, out: Output) -> Result<Exit> {
     const STEP: &str = "trust the root";
     let cx = &context(global, out)?;
     let Some(root) = args.fingerprint else {
-        if args.certified_only && cx.client.root().is_some() {
-            refuse_uncertified_rooms(cx, out)?;
-        }
-        return print_saved_root(cx, out).map(|()| Exit::Done);
+        let root = cx.client.root().await.during("look up the root")?.to_string();
+        return out.json_or_text("trust_root", || json!({ "root": root }), || root.clone()).map(|()| Exit::Done);
     };
 
-    let earlier = cx.client.root().filter(|earlier| *earlier != root);
-    if let Some(earlier) = earlier.filter(|_| !args.replace) {
-        let message = format!("{STEP} {root}: your credentials have the root {earlier}; nothing was changed");
-        return Err(Failure::local(message).remedy("if an admin has told you that it was replaced, add --replace"));
-    }
     let file = identity_file(cx);
-    let is_new = cx.client.root() != Some(root);
+    let is_new = cx.client.identity().root() != Some(root);
     if is_new && file.is_none() {
         let message = format!("{STEP}: {} names no identity file to save it beside", cx.credentials.source());
         return Err(Failure::local(message).remedy(format!("set UNIBUS_TRUST_ROOT={root}")));
     }
+    // This comes first, so that a device without a root does not adopt another one than the given one.
     let bus = bus_trusting_root(cx, root)?;
-    let certificate = fetch_root_certificate(bus.client(), STEP).await?;
+    let certificate = bus.client().root_certificate().await.during(STEP)?;
+    let earlier = cx.client.find_root().await.during(STEP)?.filter(|earlier| *earlier != root);
+    if let Some(earlier) = earlier.filter(|_| !args.replace) {
+        let message = format!("{STEP} {root}: this device trusts the root {earlier}; nothing was changed");
+        return Err(Failure::local(message).remedy("if an admin has told you that it was replaced, add --replace"));
+    }
 
-    let is_removed = !remove_replaced_root(cx, &bus, earlier).await?.has_failed;
+    let removal = remove_replaced_root(cx, &bus_for_removal(cx, root)?, earlier).await?;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
     }
-    if args.certified_only {
-        refuse_uncertified_rooms(cx, out).map_err(Failure::partly)?;
-    }
     out.hint(describe_root(&certificate));
-    let offered = rooms::offer_spare_admin(&bus, &certificate, global, out).await.map_err(Failure::partly)?;
+    let offered =
+        rooms::offer_spare_admin(&bus, &certificate, &removal.rooms, global, out).await.map_err(Failure::partly)?;
 
     let value = json!({
         "root": root.to_string(),
@@ -67,42 +65,18 @@ pub async fn adopt_or_print_root(args: &TrustRootArgs, global: &Global, out: Out
         "rooms": offered.added,
     });
     out.json_or_text("trust_root", || value, || root.to_string())?;
-    Ok(if is_removed && !offered.has_failed { Exit::Done } else { Exit::Partly })
-}
-
-/// Makes this device refuse the rooms whose creators are not certified, from the next command on.
-fn refuse_uncertified_rooms(cx: &Context, out: Output) -> Result<()> {
-    const STEP: &str = "--certified-only";
-    let identity = identity_file(cx).ok_or_else(|| {
-        Failure::local(format!("{STEP}: {} names no identity file to save it beside", cx.credentials.source()))
-            .remedy("use a profile; services and agents with a root refuse such rooms anyway")
-    })?;
-    let file = Root::save_refusal_beside(&identity).map_err(|error| Failure::local(format!("{STEP}: {error}")))?;
-    out.hint(format!("this device refuses the rooms of uncertified creators; to undo that, delete {}", file.display()));
-    Ok(())
-}
-
-fn print_saved_root(cx: &Context, out: Output) -> Result<()> {
-    let root = cx.client.root().ok_or_else(|| {
-        Failure::local(format!("the credentials from {} have no root", cx.credentials.source()))
-            .remedy(format!("{ADOPT_ROOT_ADVICE}   (if the cluster has none yet, an admin runs: unibusctl trust init)"))
-    })?;
-    out.json_or_text("trust_root", || json!({ "root": root.to_string() }), || root.to_string())
+    Ok(if !removal.has_failed && !offered.has_failed { Exit::Done } else { Exit::Partly })
 }
 
 /// Warns if the root in an invitation is not the cluster's current root. This is only advice, so a failed lookup is
 /// ignored.
-pub async fn warn_if_root_outdated(client: &Client, invited: Option<Root>, out: Output) {
-    let Ok(Some(reported)) = client.cluster_root().await else { return };
-    let (found, option) = match invited {
-        Some(root) if reported.fingerprint[..] == root.0 => return,
-        Some(_) => ("has a root that the cluster has replaced", " --replace"),
-        None => ("lacks the cluster's root", ""),
-    };
-    out.warn(WarningCode::RootMismatch.with(format!(
-        "the invitation {found}. Have an admin certify you with `unibusctl trust init`, \
-         {ADOPT_ROOT_ADVICE}{option}"
-    )));
+pub async fn warn_if_root_outdated(client: &Client, invited: Root, out: Output) {
+    if matches!(client.cluster_root().await, Ok(Some(reported)) if reported.fingerprint[..] != invited.0) {
+        out.warn(WarningCode::RootMismatch.with(format!(
+            "the invitation has a root that the cluster has replaced. Have an admin certify you with `unibusctl trust \
+             init`, {REPLACE_ROOT_ADVICE}"
+        )));
+    }
 }
 
 fn identity_file(cx: &Context) -> Option<PathBuf> {
@@ -117,10 +91,9 @@ fn bus_trusting_root(cx: &Context, root: Root) -> Result<Unibus> {
     bus(cx.client.as_user(cx.client.identity().clone().with_root(Some(root))))
 }
 
-/// Fetches and verifies the root's self-signed certificate. Fails if the credentials have no root.
-async fn fetch_root_certificate(client: &Client, step: &str) -> Result<Certified> {
-    let found = client.root_certificate().await.during(step)?;
-    found.ok_or_else(|| Failure::local(format!("{step}: your credentials have no root")).remedy(ADOPT_ROOT_ADVICE))
+/// Like [`bus_trusting_root`], for removing a replaced root from rooms whose creators `root` may not have certified yet.
+fn bus_for_removal(cx: &Context, root: Root) -> Result<Unibus> {
+    Ok(bus_trusting_root(cx, root)?.trusting(cx.credentials.trust().clone().accepting_any_creator()))
 }
 
 fn describe_root(root: &Certified) -> String {

@@ -1,7 +1,10 @@
 //! Adds the user of the root of trust to the caller's existing rooms as their spare (second) admin.
 
+use std::collections::BTreeSet;
+
 use unibus_client::{Certified, Unibus};
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
 
 use crate::base::exit::Result;
 use crate::base::output::{Output, count};
@@ -10,6 +13,9 @@ use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
 use crate::terminal::args::Global;
 use crate::terminal::confirm_loss;
+
+/// An upper bound of the size of the entry that adds a member, in bytes.
+const MEMBER_ENTRY_BYTES: u64 = 4 << 10;
 
 /// The outcome of offering to add the root of trust's user to the caller's rooms, as a second ("spare") admin.
 #[derive(Default)]
@@ -21,10 +27,11 @@ pub struct SpareAdminOutcome {
 }
 
 /// Offers to add the root of trust's user as a second ("spare") admin to the caller's rooms that lack that user. Lists
-/// those rooms, and changes them if the caller agrees.
+/// those rooms, and changes them if the caller agrees. `vacated` are the rooms that a replaced root has just left.
 pub async fn offer_spare_admin(
     bus: &Unibus,
     root: &Certified,
+    vacated: &[Subject],
     global: &Global,
     out: Output,
 ) -> Result<SpareAdminOutcome> {
@@ -36,6 +43,18 @@ pub async fn offer_spare_admin(
     }
 
     let name = &root.user;
+    let listed = bus.client().list_rooms(None).await.during("list your rooms")?;
+    let full: BTreeSet<_> = listed.iter().filter(|room| is_full(room)).map(|room| room.subject.as_str()).collect();
+    for subject in rooms.extract_if(.., |subject| full.contains(subject.as_str()) && !vacated.contains(subject)) {
+        out.hint(format!(
+            "note: {subject} gets no spare admin, because that entry would push out its oldest message; to add it anyway, \
+             run: unibusctl room member add {subject} {name} --role admin"
+        ));
+    }
+    if rooms.is_empty() {
+        return Ok(offered);
+    }
+
     let subjects: Vec<_> = rooms.iter().map(Subject::as_str).collect();
     out.notify(format!("your rooms without the spare admin: {}", subjects.join(", ")));
     let consequence = format!(
@@ -73,4 +92,13 @@ pub async fn offer_spare_admin(
         count(offered.added.len() as u64, "room")
     ));
     Ok(offered)
+}
+
+/// Returns whether one more entry may make the room's limits delete a message. A work queue deletes none.
+fn is_full(room: &Room) -> bool {
+    let limits = room.policy.and_then(|policy| policy.retention).unwrap_or_default();
+    let entries = (room.head + 1).saturating_sub(room.floor);
+    let has_all_messages = limits.max_messages > 0 && entries >= limits.max_messages;
+    let has_all_bytes = limits.max_bytes > 0 && room.size_bytes + MEMBER_ENTRY_BYTES > limits.max_bytes;
+    !room.until_acked && (has_all_messages || has_all_bytes)
 }

@@ -1,5 +1,4 @@
-//! The command `service refresh`, which updates the connection settings and the trusted rooms and keys in credential
-//! bundles, and keeps their secrets.
+//! The command `service refresh`, which updates credential bundles, and keeps their secrets.
 
 use std::path::Path;
 
@@ -10,7 +9,6 @@ use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
 use crate::operations::Context;
 use crate::operations::people::bundle::{client_of, file_failure, is_unfinished, renewed, trust_of, warn_of_refusals};
-use crate::operations::people::trust::warn_of_discarded_pins;
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
 
@@ -23,7 +21,7 @@ pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result
     let mut refreshed = Vec::new();
     let mut failures = Vec::new();
     for (path, earlier) in args.files.iter().zip(bundles) {
-        match Box::pin(refresh_file(cx, path, earlier, args, out)).await {
+        match Box::pin(refresh_file(cx, path, earlier, out)).await {
             Ok(()) => refreshed.push(path.display().to_string()),
             Err(failure) => failures.push(failure.during(format!("refresh {}", path.display()))),
         }
@@ -38,24 +36,13 @@ pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result
     Ok(if left.is_empty() { Exit::Done } else { Exit::Partly }.number())
 }
 
-async fn refresh_file(
-    cx: &Context,
-    path: &Path,
-    earlier: CredentialBundle,
-    args: &ServiceRefreshArgs,
-    out: Output,
-) -> Result<()> {
-    let trust = trust_of(&earlier)?;
-    let kept = if args.forget_pins { trust.without_pins() } else { trust.clone() };
-    let mut bundle = renewed(cx, earlier.identity.clone(), kept).await?;
+async fn refresh_file(cx: &Context, path: &Path, earlier: CredentialBundle, out: Output) -> Result<()> {
+    let mut bundle = renewed(cx, earlier.identity.clone(), vec![trust_of(&earlier)?]).await?;
     if is_unfinished(&earlier) {
         bundle.trust = None;
     }
     let service = client_of(&cx.client, &bundle.identity);
     let rooms = service.list_rooms(None).await.during("list its rooms")?;
-    if args.forget_pins {
-        Box::pin(warn_of_discarded_pins(cx, &service, vec![trust])).await?;
-    }
     bundle.replace(path).map_err(file_failure)?;
 
     if let Some(root) = bundle.identity.root().filter(|root| Some(*root) != earlier.identity.root()) {

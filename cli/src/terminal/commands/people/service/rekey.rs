@@ -55,11 +55,13 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
     if rotation.user.status() == UserStatus::Revoked {
         consequence += "; it is revoked, and regains access with the new key";
     }
+    let spare_admin = client.spare_admin().await.during("look up the root")?.map(|user| user.to_string());
     let mut entrusted = Vec::new();
     for Dependency { subject, role, other_admins, has_earlier_key, .. } in &rooms {
         let is_own = other_admins.contains(&caller);
         let can_adopt = service.is_some() && *role == RoomRole::Admin as i32 && !has_earlier_key;
-        let is_adopted = other_admins.is_empty() && can_adopt;
+        // The spare admin stays offline.
+        let is_adopted = can_adopt && !is_own && other_admins.iter().all(|admin| Some(admin) == spare_admin.as_ref());
         if is_adopted {
             consequence += &format!("; you become an admin of {subject}");
         } else if other_admins.is_empty() && (args.leaked || *has_earlier_key || *role != RoomRole::Admin as i32) {
@@ -92,7 +94,7 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
             }
         }
     }
-    let keeper = bundle::build_without_pins(cx, identity).await?;
+    let keeper = bundle::build_unfinished(cx, identity).await?;
     keeper.save(keeper_file).map_err(file_failure)?;
     Ok(keeper)
 }
@@ -104,7 +106,7 @@ async fn rooms_created_with_old_key(rotation: &Rotation<'_>, rooms: &[Dependency
     let client = &rotation.cx.client;
     let Some((earlier, _)) = &rotation.old_identity else { return Ok(Vec::new()) };
     let key = earlier.user_key.as_bytes();
-    if client.root().is_none() || rotation.args.leaked || rotation.user.user_key != key[..] {
+    if rotation.args.leaked || rotation.user.user_key != key[..] {
         return Ok(Vec::new());
     }
     let subjects = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
@@ -182,7 +184,10 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     }
     let missing = match client.rekey_user(&card).await {
         // The repeated call has found no certificate to complete.
-        Err(error) if error.code == ErrorCode::AlreadyExists => Vec::new(),
+        Err(error) if error.code == ErrorCode::AlreadyExists => {
+            let user = client.user(name).await.during("look it up")?;
+            client.confirm_rekey(user).await.during("confirm its new key")?.missing
+        }
         replaced => replaced.during("replace its key")?.missing,
     };
     left.extend(missing.iter().map(|place| format!("the new key is not confirmed yet: {place}")));

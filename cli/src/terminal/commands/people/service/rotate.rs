@@ -18,7 +18,7 @@ use crate::base::random::fill;
 use crate::base::time::{now_ms, rfc3339};
 use crate::base::warning::WarningCode;
 use crate::operations::people::bundle::{self, file_failure};
-use crate::operations::people::ending::Aftermath;
+use crate::operations::people::ending::{Aftermath, Consent};
 use crate::operations::people::{trust, user, with_confirmation_status};
 use crate::operations::state::times::describe_times;
 use crate::operations::{Context, Summary};
@@ -207,7 +207,7 @@ impl Rotation<'_> {
             let as_service = bundle::bus_of(client, &stored)?;
             Aftermath::new(self.cx, &self.args.name, ending)?
                 .also_as(as_service)
-                .genuine_if(!self.args.leaked)
+                .with_consent(if self.args.leaked { Consent::InPerson } else { Consent::Assumable })
                 .run()
                 .await;
         }
@@ -223,14 +223,9 @@ impl Rotation<'_> {
             ));
         }
 
-        let trust = self.merged_trust(&stored)?;
-        let bundle = Box::pin(bundle::renewed(self.cx, identity, trust)).await?;
-        if let Some((_, earlier)) = &self.old_identity {
-            // If the keeper and the old bundle both record a room's membership, the new bundle gets the keeper's
-            // record. That record may be older, and lack a member's removal that only the old bundle has recorded.
-            let service = bundle::client_of(client, &bundle.identity);
-            Box::pin(trust::warn_of_discarded_pins(self.cx, &service, vec![earlier.clone()])).await?;
-        }
+        let mut earlier = vec![bundle::trust_of(&stored)?];
+        earlier.extend(self.old_identity.iter().map(|(_, trust)| trust.clone()));
+        let bundle = Box::pin(bundle::renewed(self.cx, identity, earlier)).await?;
         let overlaps = !(is_new_key || self.args.leaked);
         let was_dead =
             overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
@@ -252,17 +247,6 @@ impl Rotation<'_> {
             return Err(file_failure(error));
         }
         self.print_rotation_result(&bundle, &ended, overlaps, was_dead, &left)
-    }
-
-    /// Returns the trust data (verified rooms, user keys and rules) for the service's new secret. It merges the data in
-    /// `keeper`, the credentials from which admins issue secrets, with that of the identity being replaced.
-    fn merged_trust(&self, keeper: &CredentialBundle) -> Result<Trust> {
-        let mut trust = bundle::trust_of(keeper)?;
-        if let Some((_, earlier)) = &self.old_identity {
-            trust.keep_pins_of(earlier.clone());
-            trust.keep_rules_of(earlier.clone());
-        }
-        Ok(trust)
     }
 
     fn save_new_secret(&self, bundle: &CredentialBundle) -> Result<()> {

@@ -159,14 +159,19 @@ impl BackupContents {
         let creation = self.shard(room).roster(room.id, 0, 1).pop().ok_or_else(missing_room_error)?;
         let root = <[u8; 32]>::try_from(&request.root[..]).ok();
         let paths = root.map(|root| self.meta.room_certificates(&creation, root)).unwrap_or_default();
-        let creator = v1::GetCertificatesResponse { paths, root: self.meta.root(), end: None };
+        let creator = v1::GetCertificatesResponse { paths, root: self.root(), end: None };
         Ok(v1::GetRoomCreationResponse { creation: Some(creation), creator: Some(creator) })
+    }
+
+    /// Returns the root without the hash of the ends of keys, so that the reader does not ask for them.
+    fn root(&self) -> Option<v1::ClusterRoot> {
+        self.meta.root().map(|root| v1::ClusterRoot { key_ends: 0, ..root })
     }
 
     fn certificates(&self, key: Option<[u8; 32]>, root: &[u8]) -> v1::GetCertificatesResponse {
         let root = <[u8; 32]>::try_from(root).ok();
         let paths = key.zip(root).map(|(key, root)| self.meta.certificates(key, root)).unwrap_or_default();
-        v1::GetCertificatesResponse { paths, root: self.meta.root(), end: None }
+        v1::GetCertificatesResponse { paths, root: self.root(), end: None }
     }
 
     fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse> {
