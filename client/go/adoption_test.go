@@ -28,7 +28,7 @@ func (s *scene) becomeNewPerson() (name string) {
 
 // showRoot makes the node report another root, or none, to a client that asks for it.
 func (s *scene) showRoot(root *v1.ClusterRoot) {
-	tell(&s.liar, func(answer *v1.GetCertificatesResponse) { answer.Root = root })
+	tell(&s.liar, func(answer *v1.ReadAccessResponse) { answer.Root = root })
 }
 
 func TestTheFirstRootIsKeptForGoAndRust(t *testing.T) {

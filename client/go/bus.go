@@ -154,6 +154,7 @@ func Connect(ctx context.Context, options ...ConnectOption) (*Bus, error) {
 	}
 	bus.accepting, bus.stopAccepting = context.WithCancel(context.Background())
 	conn.Trace = bus.tracer.Current
+	conn.OnClosed = bus.handIn
 	bus.loadKeys = sync.OnceValue(func() (err error) {
 		bus.keys, err = e2e.New(conn, conn.Cluster(), given, trust)
 		bus.isStarted.Store(err == nil)
@@ -183,6 +184,14 @@ func (b *Bus) start(ctx context.Context, patience time.Duration) error {
 	return b.loadKeys()
 }
 
+// handIn gives a node of a closed cluster the losses of access that this program has seen.
+func (b *Bus) handIn(ctx context.Context, node grpc.ClientConnInterface) error {
+	if !b.isStarted.Load() {
+		return nil
+	}
+	return b.keys.HandIn(ctx, node)
+}
+
 // User returns the name of the signed-in user.
 func (b *Bus) User() string { return b.identity.Device.User }
 
@@ -209,6 +218,7 @@ func (b *Bus) lookUp(ctx context.Context, room *v1.RoomRef) (*v1.Room, error) {
 	if err := b.start(ctx, b.conn.Patience); err != nil {
 		return nil, err
 	}
+	b.keys.Preload(b.conn.Life())
 	answer, err := v1.NewRoomServiceClient(b.conn).GetRoom(ctx, &v1.GetRoomRequest{Room: room})
 	return answer.GetRoom(), err
 }

@@ -14,7 +14,7 @@ import (
 	v1 "unibus/v1"
 )
 
-// refreshed returns the user with a bundle that has the ends of today.
+// refreshed returns the user with a bundle that has the current head of the access log.
 func (u user) refreshed(t *testing.T) user {
 	path := filepath.Join(t.TempDir(), "service.credentials")
 	done(os.WriteFile(path, []byte(u.bundle), 0o600))
@@ -22,15 +22,24 @@ func (u user) refreshed(t *testing.T) user {
 	return user{u.name, string(ok(os.ReadFile(path)))}
 }
 
-// hideEnds makes the node deny that any key has ended.
-func (s *scene) hideEnds() {
-	tell(&s.liar, func(answer *v1.ListKeyEndsResponse) { answer.Ends = nil })
+// readAccess returns the whole access log, with all seals.
+func (s *scene) readAccess() *v1.ReadAccessResponse {
+	return ok(v1.NewAccessServiceClient(s.room.bus.conn).ReadAccess(s.ctx, &v1.ReadAccessRequest{FromHeight: 1}))
+}
+
+// showAccess makes the node answer each read of the access log with an earlier one.
+func (s *scene) showAccess(earlier *v1.ReadAccessResponse) {
+	tell(&s.liar, func(answer *v1.ReadAccessResponse) {
+		proto.Reset(answer)
+		proto.Merge(answer, earlier)
+	})
 }
 
 func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
 	s := newIsolatedScene(t)
 	bob := s.bob.connect(t).identity.Device.DeviceId
 	done(s.room.AddMember(s.ctx, s.bob.name, RoleMember))
+	earlier := s.readAccess()
 	user{}.ctl("user", "revoke", s.bob.name, "--yes")
 	wrapsForBob := func(program *Bus) bool {
 		s.showBob(func(member *v1.AudienceMember) { member.User.Status = v1.UserStatus_USER_STATUS_ACTIVE })
@@ -39,16 +48,16 @@ func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
 		return isWrapped(puts, bob)
 	}
 
-	s.hideEnds()
+	s.showAccess(earlier)
 	same(t, "without the end", wrapsForBob(s.diskless()), true)
 	same(t, "with the end from a node", wrapsForBob(s.diskless()), false)
 	informed := s.alice.refreshed(t)
-	s.hideEnds()
-	same(t, "with the end in the bundle", wrapsForBob(informed.connect(t, s.option())), false)
+	s.showAccess(earlier)
+	same(t, "with the head in the bundle", wrapsForBob(informed.connect(t, s.option())), false)
 	for i, start := range s.pinned() {
 		if isTrustFile := i == 1; !isTrustFile {
 			s.changeRoster()
-			s.hideEnds()
+			s.showAccess(earlier)
 			same(t, "with the end on disk", wrapsForBob(start()), false)
 		}
 	}
@@ -58,23 +67,40 @@ func TestARevokedUserGetsNoKeyFromAProgramThatKnowsTheEnd(t *testing.T) {
 	same(t, "after a reinstatement", wrapsForBob(informed.connect(t, s.option())), true)
 }
 
-func TestADemotedAdminsCertificateEntitlesNoNewRoom(t *testing.T) {
+func TestADemotedAdminKeepsOnlyTheEarlierRooms(t *testing.T) {
 	s := newIsolatedScene(t)
 	user{}.ctl("user", "role", s.eve.name, "admin", "--yes")
 	s.roomOf(s.eve.connect(t), "earlier")
-	var asAdmin *v1.GetCertificatesResponse
-	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { asAdmin = answer.Creator })
-	ok(s.diskless().Room(s.ctx, "earlier"))
-	s.beHonest()
+	asAdmin := s.readAccess()
 
 	user{}.ctl("user", "role", s.eve.name, "member", "--yes")
 	s.roomOf(s.eve.connect(t), "later")
 	ok(s.diskless().Room(s.ctx, "earlier"))
+	fails(t, errorOf(s.diskless().Room(s.ctx, "later")), ErrForbidden, "is not certified")
 	informed := s.alice.refreshed(t)
 
-	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { answer.Creator = asAdmin })
+	s.showAccess(asAdmin)
 	ok(s.diskless().Room(s.ctx, "later"))
-	fails(t, errorOf(informed.connect(t, s.option()).Room(s.ctx, "later")), ErrForbidden, "is not certified")
+	fails(t, errorOf(informed.connect(t, s.option()).Room(s.ctx, "later")), ErrUnreachable, "this device has seen")
+}
+
+func TestGoAndRustShareThePinOfTheAccessLog(t *testing.T) {
+	s := newIsolatedScene(t)
+	earlier := s.readAccess()
+	newUser("later")
+	for i, start := range s.pinned() {
+		if isTrustFile := i == 1; !isTrustFile {
+			s.showAccess(earlier)
+			fails(t, errorOf(s.attempt(start())), ErrUnreachable, "this device has seen")
+			newUser("latest")
+			ok(s.attempt(start()))
+		}
+	}
+
+	s.withKeyStore()
+	t.Setenv("UNIBUS_CREDENTIALS", s.alice.bundle)
+	ok(s.attempt(connect(t)))
+	s.alice.ctl("pub", s.room.Subject(), "after Go has pinned the log")
 }
 
 func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
@@ -97,7 +123,6 @@ func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
 
 func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 	s := newIsolatedScene(t)
-	done(s.roomOf(s.eve.connect(t), "lounge").AddMember(s.ctx, s.admin.identity.Device.User, RoleMember))
 	home := t.TempDir()
 	t.Chdir(home)
 	user{}.ctl("device", "add", "--out", "laptop.identity", "--kind", "person")
@@ -107,11 +132,10 @@ func TestAPersonsDeviceChecksTheCreatorOfANewRoom(t *testing.T) {
 	profile = slices.Concat(before, []byte(`"identity": "`+filepath.Join(home, "laptop.identity")+`"`), after)
 	done(os.WriteFile(filepath.Join(os.Getenv("HOME"), ".config/unibus/profiles/laptop.json"), profile, 0o600))
 	open := func() error { return errorOf(connect(t, Profile("laptop"), s.option()).Room(s.ctx, "lounge")) }
+	earlier := s.readAccess()
+	done(s.roomOf(newUser("later").connect(t), "lounge").AddMember(s.ctx, s.admin.User(), RoleMember))
 
-	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) { answer.Creator.Paths = nil })
-	// The trust file that `device add` has written pins the room.
-	done(open())
-	done(os.Remove("laptop.trust"))
+	s.showAccess(earlier)
 	fails(t, open(), ErrForbidden, "may have invented the room")
 	s.beHonest()
 	done(open())

@@ -280,16 +280,12 @@ func inventCreation(creator *Bus, id []byte, subject string, policy *v1.RoomPoli
 	return &v1.RosterEntry{Event: event, Actor: actor}
 }
 
-// showCreation answers each question about a creation with an entry and with eve's certificates.
+// showCreation answers each question about a creation with an entry.
 func (s *scene) showCreation(entry func(genuine *v1.RosterEvent) *v1.RosterEntry) {
-	eve := s.eve.connect(s.T)
-	request := &v1.GetCertificatesRequest{Root: eve.root(), KeyFingerprint: eve.identity.Device.UserKeyFingerprint}
-	certificates := ok(v1.NewTrustServiceClient(eve.conn).GetCertificates(s.ctx, request))
 	tell(&s.liar, func(answer *v1.GetRoomCreationResponse) {
 		genuine := &v1.RosterEvent{}
 		done(signed.Peek(answer.Creation.Event, genuine))
 		answer.Creation = entry(genuine)
-		answer.Creator = certificates
 	})
 }
 
@@ -418,7 +414,8 @@ func TestAReplacedUserKeyGetsNothingUntilTheRoomSignsIt(t *testing.T) {
 
 	puts := ok(s.attempt(programs[0]()))
 	same(t, "others are served without bob", len(puts) == 1 && !isWrapped(puts, newKey), true)
-	s.showBob(func(bob *v1.AudienceMember) { bob.User.KeyChange.Change.Signatures[0].Signature[40] ^= 1 })
+	ofNobody := &v1.GetDeviceListResponse{UserKey: s.devicesOf(s.eve).UserKey}
+	s.showBob(func(bob *v1.AudienceMember) { bob.Devices = ofNobody })
 	s.refuses(programs[1](), "different key")
 
 	done(s.room.RemoveMember(s.ctx, s.bob.name))
@@ -518,7 +515,7 @@ func TestARecreatedRoomIsAcceptedAndTheEarlierOneRefused(t *testing.T) {
 	earlier := s.room
 	bob := s.bob.connect(t)
 	ok(bob.Room(s.ctx, earlier.Subject()))
-	request := &v1.GetRoomCreationRequest{Room: names.ByID(earlier.id), Root: bob.root()}
+	request := &v1.GetRoomCreationRequest{Room: names.ByID(earlier.id)}
 	creation := ok(v1.NewTrustServiceClient(bob.conn).GetRoomCreation(s.ctx, request))
 	done(earlier.RemoveMember(s.ctx, s.bob.name))
 	done(earlier.Remove(s.ctx))

@@ -11,9 +11,6 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
 )
@@ -72,7 +69,7 @@ func TestAServiceUsesOnlyTheRoomsOfEntitledCreators(t *testing.T) {
 	ok(ok(alice.Room(s.ctx, "metrics.cpu")).Publish(s.ctx, []byte("by a grant")))
 }
 
-func TestTheCertificateOfARoomCoversNoOtherRoom(t *testing.T) {
+func TestAListedRoomCoversNoOtherRoom(t *testing.T) {
 	s := newIsolatedScene(t)
 	eve := s.eve.connect(t)
 	s.roomOf(eve, "cards", Plaintext())
@@ -80,16 +77,11 @@ func TestTheCertificateOfARoomCoversNoOtherRoom(t *testing.T) {
 	fails(t, errorOf(alice.Room(s.ctx, "cards")), ErrForbidden, "trust room cards")
 
 	user{}.ctl("trust", "room", "cards", "--yes")
-	var certificates *v1.GetCertificatesResponse
-	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { certificates = a.Creator })
 	ok(ok(alice.Room(s.ctx, "cards")).Publish(s.ctx, []byte("accepted")))
-	s.beHonest()
 
 	s.eve.ctl("room", "remove", "cards", "--yes")
 	s.roomOf(s.eve.connect(t), "cards", Plaintext())
 	fails(t, errorOf(s.diskless().Room(s.ctx, "cards")), ErrForbidden, "trust room cards")
-	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { a.Creator = certificates })
-	fails(t, errorOf(s.diskless().Room(s.ctx, "cards")), ErrCorrupt, "another key")
 }
 
 func TestAStrangersRoomHoldsUpNoReaderOfAFilter(t *testing.T) {
@@ -113,15 +105,18 @@ func TestAStrangersRoomHoldsUpNoReaderOfAFilter(t *testing.T) {
 	same(t, "bodies", strings.Join(bodies, " "), "genuine genuine")
 }
 
-func TestLiesAboutCreatorsAndCertificates(t *testing.T) {
+func TestLiesAboutCreatorsAndTheAccessLog(t *testing.T) {
 	s := newIsolatedScene(t)
 	tell(&s.liar, func(answer *v1.GetRoomResponse) { answer.Room.Policy.Encrypt = false })
 	s.refuses(s.diskless(), "created encrypted")
-	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { a.Creator.Paths[0].Links[0].Certificate.Signatures = nil })
+	last := func(page *v1.ReadAccessResponse) *v1.AccessRecord { return page.Records[len(page.Records)-1] }
+	tell(&s.liar, func(page *v1.ReadAccessResponse) { last(page).Seal.Head.Signatures = nil })
 	s.refuses(s.diskless(), "not signed")
-	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { a.Creator.Paths = slices.Repeat(a.Creator.Paths, 65) })
-	s.refuses(s.diskless(), "exceed the limit")
-	tell(&s.liar, func(a *v1.GetRoomCreationResponse) { a.Creator.Paths = nil })
+	tell(&s.liar, func(page *v1.ReadAccessResponse) { last(page).Seal = nil })
+	s.refuses(s.diskless(), "no seal")
+	tell(&s.liar, func(page *v1.ReadAccessResponse) { page.Hash[0] ^= 1 })
+	s.refuses(s.diskless(), "do not lead to its head")
+	s.showAccess(&v1.ReadAccessResponse{Root: &v1.ClusterRoot{}})
 	fails(t, errorOf(s.attempt(s.diskless())), ErrForbidden, "trust init")
 	invented := s.inventedRoster()
 	tell(&s.liar, func(page *v1.ReadRosterResponse) { page.Entries = invented })
@@ -141,19 +136,18 @@ func TestLiesAboutCreatorsAndCertificates(t *testing.T) {
 	fails(t, errorOf(Connect(s.ctx)), ErrInvalid, "UNIBUS_TRUST_ROOT")
 }
 
-func TestCertificatesCostAFirstPublishOneRequest(t *testing.T) {
+func TestAFirstPublishReadsOneBriefPageOfTheAccessLog(t *testing.T) {
 	s := newIsolatedScene(t)
 	counted := &relay{}
 	ok(s.attempt(s.alice.connect(t, counted.option())))
-	var asked []proto.Message
+	var reads []*v1.ReadAccessRequest
 	for _, request := range counted.sent() {
-		if request.ProtoReflect().Descriptor().ParentFile() == v1.File_unibus_v1_trust_proto {
-			asked = append(asked, request)
+		if read, isRead := request.(*v1.ReadAccessRequest); isRead {
+			reads = append(reads, read)
 		}
 	}
-	same(t, "requests about certificates", len(asked), 1)
-	wanted := &v1.GetRoomCreationRequest{Room: names.ByID(s.room.id), Root: s.admin.root()}
-	same(t, "the request is for the creation", proto.Equal(asked[0], wanted), true)
+	same(t, "reads", len(reads), 1)
+	same(t, "the read is brief", reads[0].IsBrief, true)
 }
 
 func TestNewRoomsGetTheSpareAdminUnlessTheyArePrivate(t *testing.T) {
@@ -257,7 +251,6 @@ func TestARotatedServiceGoesOnWithoutTheUserKey(t *testing.T) {
 	awaitTick(room.bus)
 	scheduleTicks(room.bus)
 	user{}.ctlExiting(3, "service", "rotate", "billing", "--leaked", "--yes")
-	user{}.ctl("trust", "init", "--user", "billing", "--yes")
 	user{bundle: string(ok(os.ReadFile("billing.credentials")))}.ctl("schedule", "resume", "billing.ticks", "tick")
 	awaitTick(deployed())
 }
@@ -270,9 +263,7 @@ func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
 	ok(s.attempt(alice))
 	done(room.RemoveMember(s.ctx, s.bob.name))
 	earlier := s.devicesOf(s.bob).UserKey
-	fingerprint := signed.Sum(earlier)
-	request := &v1.GetCertificatesRequest{Root: alice.root(), KeyFingerprint: fingerprint[:]}
-	earlierPaths := ok(v1.NewTrustServiceClient(s.admin.conn).GetCertificates(s.ctx, request)).Paths
+	earlierLog := s.readAccess()
 	t.Chdir(t.TempDir())
 	user{}.ctl("identity", "new", s.bob.name)
 	user{}.ctl("user", "rekey", s.bob.name, "--key", s.bob.name+".pub", "--yes")
@@ -280,19 +271,16 @@ func TestACertifiedChangeReplacesAKnownKey(t *testing.T) {
 	done(room.AddMember(s.ctx, s.bob.name, RoleMember))
 	same(t, "wrapped", isWrapped(ok(s.attempt(alice)), signed.ShortID(s.devicesOf(s.bob).UserKey)), true)
 
-	// Another program meets the new key, but does not learn of the earlier one's end.
-	s.hideEnds()
-	uninformed := ok(s.diskless().Room(s.ctx, s.room.Subject()))
-	ok(uninformed.Publish(s.ctx, []byte("for the new key")))
 	tell(&s.liar, func(answer *v1.GetDeviceListResponse) { answer.UserKey = earlier })
-	tell(&s.liar, func(answer *v1.GetCertificatesResponse) { answer.Paths = earlierPaths })
-	fails(t, uninformed.AddMember(s.ctx, s.bob.name, RoleMember), ErrCorrupt, "no admin has signed the change")
+	s.showAccess(earlierLog)
 	fails(t, room.AddMember(s.ctx, s.bob.name, RoleMember), ErrForbidden, "is not certified")
 }
 
 func TestACertifiedGuestIsVerified(t *testing.T) {
 	s := newIsolatedScene(t)
 	user{}.ctl("room", "create", "drop", "--guests")
+	earlier := s.readAccess()
+	s.bob = newUser("bob")
 	user{}.ctl("room", "member", "add", "drop", s.alice.name)
 	user{}.ctl("grant", "add", s.bob.name, "publish", "drop")
 	s.bob.ctl("pub", "drop", "hello")
@@ -304,6 +292,6 @@ func TestACertifiedGuestIsVerified(t *testing.T) {
 	}
 
 	same(t, "marks", fmt.Sprint(marks()), "[false]")
-	tell(&s.liar, func(answer *v1.GetCertificatesResponse) { answer.Paths = nil })
+	s.showAccess(earlier)
 	same(t, "marks without a certificate", fmt.Sprint(marks()), "[true]")
 }

@@ -4,11 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
+	"sync"
 	"time"
 
 	"unibus"
+	"unibus/internal/access"
 	"unibus/internal/credentials"
 	"unibus/internal/devcluster"
 	"unibus/internal/signed"
@@ -19,6 +22,8 @@ import (
 // Cluster is a running cluster of one node.
 type Cluster struct {
 	dev *devcluster.Cluster
+	// appending keeps parallel tests from sealing entries for the same height.
+	appending sync.Mutex
 }
 
 // NewCluster starts a cluster that ends with the test. Use it instead of [New] for a test that stops the node.
@@ -51,7 +56,7 @@ func start() (*Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Cluster{dev}, nil
+	return &Cluster{dev: dev}, nil
 }
 
 // bundle returns the credentials with which an identity signs in at the cluster.
@@ -68,17 +73,12 @@ func (c *Cluster) addUser(ctx context.Context, handle, filter string) (string, e
 	defer admin.Close(ctx)
 
 	identity, key := credentials.NewIdentity(handle)
-	user := &v1.AddUserRequest{RequestId: signed.Random(16), Handle: handle, UserKey: key}
-	user.Role = v1.UserRole_USER_ROLE_MEMBER
-	if _, err := v1.NewUserServiceClient(admin.Conn()).AddUser(ctx, user); err != nil {
-		return "", err
-	}
-	grant := &v1.AddGrantRequest{RequestId: signed.Random(16), Principal: handle}
-	grant.Grant = &v1.Grant{Filter: filter, Rights: []v1.Right{v1.Right_RIGHT_CREATE}}
-	if _, err := v1.NewGrantServiceClient(admin.Conn()).AddGrant(ctx, grant); err != nil {
-		return "", err
-	}
-	if err := c.certify(ctx, admin.Conn().(*transport.Conn), handle, signed.Sum(key), filter); err != nil {
+	user := &v1.AccessUser{Name: handle, UserKey: key}
+	grant := &v1.AccessGrant{Principal: handle, Grant: &v1.Grant{Filter: filter, Rights: []v1.Right{v1.Right_RIGHT_CREATE}}}
+	err = c.appendAccess(ctx, admin.Conn().(*transport.Conn),
+		&v1.AccessChange{Change: &v1.AccessChange_User{User: user}},
+		&v1.AccessChange{Change: &v1.AccessChange_Grant{Grant: grant}})
+	if err != nil {
 		return "", err
 	}
 
@@ -91,24 +91,25 @@ func (c *Cluster) addUser(ctx context.Context, handle, filter string) (string, e
 	return bundle, bus.Close(ctx)
 }
 
-// certify signs as the admin that a key belongs to a user, who may create the rooms of a filter.
-func (c *Cluster) certify(ctx context.Context, conn *transport.Conn, handle string, key signed.Hash, filter string) error {
+// appendAccess seals changes as the admin. It takes the head on the word of the test's own node.
+func (c *Cluster) appendAccess(ctx context.Context, conn *transport.Conn, changes ...*v1.AccessChange) error {
 	admin, err := credentials.FromBundle(c.bundle(c.dev.Identity))
 	if err != nil {
 		return err
 	}
-	certificate := &v1.UserCertificate{
-		User:           handle,
-		KeyFingerprint: key[:],
-		Creates:        []string{filter},
-		Root:           admin.Root[:],
-		CreatedMs:      uint64(time.Now().UnixMilli()),
+	log := v1.NewAccessServiceClient(conn)
+	c.appending.Lock()
+	defer c.appending.Unlock()
+	page, err := log.ReadAccess(ctx, &v1.ReadAccessRequest{FromHeight: math.MaxInt64})
+	if err != nil {
+		return err
 	}
-	link := &v1.CertificateLink{
-		Certificate: conn.Cluster().Sign(certificate, admin.Identity.Signer),
-		Issuer:      admin.Identity.Proof(conn.Cluster()),
-	}
-	request := &v1.PutCertificateRequest{RequestId: signed.Random(16), Link: link}
-	_, err = v1.NewTrustServiceClient(conn).PutCertificate(ctx, request)
+	head := access.Head{Height: page.Height, Hash: signed.HashOf(page.Hash)}
+	record := access.Seal(conn.Cluster(), head, admin.Identity, uint64(time.Now().UnixMilli()), changes...)
+	_, err = log.AppendAccess(ctx, &v1.AppendAccessRequest{
+		RequestId:  signed.Random(16),
+		FromHeight: head.Height + 1,
+		Records:    []*v1.AccessRecord{record},
+	})
 	return err
 }

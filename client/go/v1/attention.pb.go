@@ -25,7 +25,7 @@ const (
 type AttentionItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed", "quota", "no-admin",
-	// "no-root", "uncertified", "unended", "no-spare", "bundle" or "held". Later versions may add kinds.
+	// "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The name of the node, room or user; empty if the item is about the cluster.
 	Object string `protobuf:"bytes,2,opt,name=object,proto3" json:"object,omitempty"`

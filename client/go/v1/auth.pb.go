@@ -364,8 +364,10 @@ type SignInResponse struct {
 	FeatureLevel uint32 `protobuf:"varint,3,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// The lowest TokenClaims.client_level that can read rooms with keyrings, and so the one for which publishers encrypt.
 	OldestClientLevel uint32 `protobuf:"varint,4,opt,name=oldest_client_level,json=oldestClientLevel,proto3" json:"oldest_client_level,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The cluster's history (see RestoreService), by which a device learns that it may have changes to repeat.
+	History       uint64 `protobuf:"fixed64,5,opt,name=history,proto3" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SignInResponse) Reset() {
@@ -422,6 +424,13 @@ func (x *SignInResponse) GetFeatureLevel() uint32 {
 func (x *SignInResponse) GetOldestClientLevel() uint32 {
 	if x != nil {
 		return x.OldestClientLevel
+	}
+	return 0
+}
+
+func (x *SignInResponse) GetHistory() uint64 {
+	if x != nil {
+		return x.History
 	}
 	return 0
 }
@@ -573,12 +582,13 @@ const file_unibus_v1_auth_proto_rawDesc = "" +
 	"\x06claims\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x06claims\x122\n" +
 	"\vdevice_list\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"deviceList\x12+\n" +
-	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"\xa9\x01\n" +
+	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"\xc3\x01\n" +
 	"\x0eSignInResponse\x12&\n" +
 	"\x05token\x18\x01 \x01(\v2\x10.unibus.v1.TokenR\x05token\x12\x1a\n" +
 	"\btopology\x18\x02 \x01(\fR\btopology\x12#\n" +
 	"\rfeature_level\x18\x03 \x01(\rR\ffeatureLevel\x12.\n" +
-	"\x13oldest_client_level\x18\x04 \x01(\rR\x11oldestClientLevel\"\x0f\n" +
+	"\x13oldest_client_level\x18\x04 \x01(\rR\x11oldestClientLevel\x12\x18\n" +
+	"\ahistory\x18\x05 \x01(\x06R\ahistory\"\x0f\n" +
 	"\rWhoAmIRequest\"\x8d\x01\n" +
 	"\x0eWhoAmIResponse\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +

@@ -29,7 +29,8 @@ const (
 //
 // The devices of the users, as hash-chained lists that the users sign.
 type DeviceServiceClient interface {
-	// Publishes the next version of the caller's device list.
+	// Publishes the next version of the caller's device list. Once the access log has begun, it must have ended each device
+	// that the list newly revokes (VERSION_SKEW).
 	PublishDeviceList(ctx context.Context, in *PublishDeviceListRequest, opts ...grpc.CallOption) (*PublishDeviceListResponse, error)
 	// Returns the newest device list of a user, with the bundles of their live devices.
 	GetDeviceList(ctx context.Context, in *GetDeviceListRequest, opts ...grpc.CallOption) (*GetDeviceListResponse, error)
@@ -69,7 +70,8 @@ func (c *deviceServiceClient) GetDeviceList(ctx context.Context, in *GetDeviceLi
 //
 // The devices of the users, as hash-chained lists that the users sign.
 type DeviceServiceServer interface {
-	// Publishes the next version of the caller's device list.
+	// Publishes the next version of the caller's device list. Once the access log has begun, it must have ended each device
+	// that the list newly revokes (VERSION_SKEW).
 	PublishDeviceList(context.Context, *PublishDeviceListRequest) (*PublishDeviceListResponse, error)
 	// Returns the newest device list of a user, with the bundles of their live devices.
 	GetDeviceList(context.Context, *GetDeviceListRequest) (*GetDeviceListResponse, error)

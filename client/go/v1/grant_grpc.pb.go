@@ -31,7 +31,8 @@ const (
 //
 // Rights beyond room membership: on every plaintext room whose subject matches a filter, for a user or for all users
 // with a cluster role. A user may do only what a room's roster or a grant allows. Changing grants needs the cluster's
-// admin role, or the local socket.
+// admin role, or the local socket. Once the access log has begun, grants change through AccessService, and AddGrant and
+// RemoveGrant fail with VERSION_SKEW.
 //
 // A principal is a user's handle, or "@member" or "@admin" for all users with that role. "@member" and "@admin" may
 // create rooms (`create` on `>`) until their grants are changed.
@@ -101,7 +102,8 @@ func (c *grantServiceClient) CheckAccess(ctx context.Context, in *CheckAccessReq
 //
 // Rights beyond room membership: on every plaintext room whose subject matches a filter, for a user or for all users
 // with a cluster role. A user may do only what a room's roster or a grant allows. Changing grants needs the cluster's
-// admin role, or the local socket.
+// admin role, or the local socket. Once the access log has begun, grants change through AccessService, and AddGrant and
+// RemoveGrant fail with VERSION_SKEW.
 //
 // A principal is a user's handle, or "@member" or "@admin" for all users with that role. "@member" and "@admin" may
 // create rooms (`create` on `>`) until their grants are changed.

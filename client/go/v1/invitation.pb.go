@@ -35,7 +35,9 @@ type Invitation struct {
 	// The rooms that the user may join, each a Signed of type "room-invitation"; at most 64.
 	Rooms []*Signed `protobuf:"bytes,5,rep,name=rooms,proto3" json:"rooms,omitempty"`
 	// SHA-256 of the key of the admin's root (32 bytes), which the invitee adopts; empty if the admin has none.
-	Root          []byte `protobuf:"bytes,6,opt,name=root,proto3" json:"root,omitempty"`
+	Root []byte `protobuf:"bytes,6,opt,name=root,proto3" json:"root,omitempty"`
+	// The admin's head of the access log, which the invitee adopts.
+	Access        *KnownAccessHead `protobuf:"bytes,7,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -108,6 +110,13 @@ func (x *Invitation) GetRooms() []*Signed {
 func (x *Invitation) GetRoot() []byte {
 	if x != nil {
 		return x.Root
+	}
+	return nil
+}
+
+func (x *Invitation) GetAccess() *KnownAccessHead {
+	if x != nil {
+		return x.Access
 	}
 	return nil
 }
@@ -248,7 +257,10 @@ type CreateInvitationRequest struct {
 	// Signed of type "invitation", by the caller's device.
 	Invitation *Signed `protobuf:"bytes,2,opt,name=invitation,proto3" json:"invitation,omitempty"`
 	// Proof that the signing device belongs to the caller.
-	Actor         *ActorProof `protobuf:"bytes,3,opt,name=actor,proto3" json:"actor,omitempty"`
+	Actor *ActorProof `protobuf:"bytes,3,opt,name=actor,proto3" json:"actor,omitempty"`
+	// An encoded AccessRecord: the next one of the access log, with the AccessInvite of this invitation. Its seal names its
+	// height. Both are stored in one step.
+	Record        []byte `protobuf:"bytes,4,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -300,6 +312,13 @@ func (x *CreateInvitationRequest) GetInvitation() *Signed {
 func (x *CreateInvitationRequest) GetActor() *ActorProof {
 	if x != nil {
 		return x.Actor
+	}
+	return nil
+}
+
+func (x *CreateInvitationRequest) GetRecord() []byte {
+	if x != nil {
+		return x.Record
 	}
 	return nil
 }
@@ -712,7 +731,10 @@ func (*WithdrawInvitationResponse) Descriptor() ([]byte, []int) {
 type AcceptInvitationRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Signed of type "acceptance".
-	Acceptance    *Signed `protobuf:"bytes,1,opt,name=acceptance,proto3" json:"acceptance,omitempty"`
+	Acceptance *Signed `protobuf:"bytes,1,opt,name=acceptance,proto3" json:"acceptance,omitempty"`
+	// An encoded AccessRecord: the next one of the access log, with the AccessAccept. An invitee does not know the head at
+	// first, and seals the record for height 1.
+	Record        []byte `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -754,9 +776,19 @@ func (x *AcceptInvitationRequest) GetAcceptance() *Signed {
 	return nil
 }
 
-// The user exists.
+func (x *AcceptInvitationRequest) GetRecord() []byte {
+	if x != nil {
+		return x.Record
+	}
+	return nil
+}
+
+// The outcome of an acceptance.
 type AcceptInvitationResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Not set if the user exists now. Otherwise the record does not follow this head of the access log, and nothing was
+	// stored: seal it again, and repeat the call.
+	RetryAfter    *AccessHead `protobuf:"bytes,1,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -791,11 +823,18 @@ func (*AcceptInvitationResponse) Descriptor() ([]byte, []int) {
 	return file_unibus_v1_invitation_proto_rawDescGZIP(), []int{13}
 }
 
+func (x *AcceptInvitationResponse) GetRetryAfter() *AccessHead {
+	if x != nil {
+		return x.RetryAfter
+	}
+	return nil
+}
+
 var File_unibus_v1_invitation_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_invitation_proto_rawDesc = "" +
 	"\n" +
-	"\x1aunibus/v1/invitation.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"\xc2\x01\n" +
+	"\x1aunibus/v1/invitation.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"\xf6\x01\n" +
 	"\n" +
 	"Invitation\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12%\n" +
@@ -805,7 +844,8 @@ const file_unibus_v1_invitation_proto_rawDesc = "" +
 	"\n" +
 	"actor_user\x18\x04 \x01(\tR\tactorUser\x12'\n" +
 	"\x05rooms\x18\x05 \x03(\v2\x11.unibus.v1.SignedR\x05rooms\x12\x12\n" +
-	"\x04root\x18\x06 \x01(\fR\x04root\";\n" +
+	"\x04root\x18\x06 \x01(\fR\x04root\x122\n" +
+	"\x06access\x18\a \x01(\v2\x1a.unibus.v1.KnownAccessHeadR\x06access\";\n" +
 	"\n" +
 	"Acceptance\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x19\n" +
@@ -819,14 +859,15 @@ const file_unibus_v1_invitation_proto_rawDesc = "" +
 	"acceptance\x18\x03 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"acceptance\x12\x1f\n" +
 	"\vaccepted_ms\x18\x04 \x01(\x04R\n" +
-	"acceptedMs\"\x98\x01\n" +
+	"acceptedMs\"\xb0\x01\n" +
 	"\x17CreateInvitationRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x121\n" +
 	"\n" +
 	"invitation\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"invitation\x12+\n" +
-	"\x05actor\x18\x03 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\"\x1a\n" +
+	"\x05actor\x18\x03 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12\x16\n" +
+	"\x06record\x18\x04 \x01(\fR\x06record\"\x1a\n" +
 	"\x18CreateInvitationResponse\"7\n" +
 	"\x16ListInvitationsRequest\x12\x1d\n" +
 	"\n" +
@@ -851,12 +892,15 @@ const file_unibus_v1_invitation_proto_rawDesc = "" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\"\x1c\n" +
-	"\x1aWithdrawInvitationResponse\"L\n" +
+	"\x1aWithdrawInvitationResponse\"d\n" +
 	"\x17AcceptInvitationRequest\x121\n" +
 	"\n" +
 	"acceptance\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\n" +
-	"acceptance\"\x1a\n" +
-	"\x18AcceptInvitationResponse2\xde\x03\n" +
+	"acceptance\x12\x16\n" +
+	"\x06record\x18\x02 \x01(\fR\x06record\"R\n" +
+	"\x18AcceptInvitationResponse\x126\n" +
+	"\vretry_after\x18\x01 \x01(\v2\x15.unibus.v1.AccessHeadR\n" +
+	"retryAfter2\xde\x03\n" +
 	"\x11InvitationService\x12[\n" +
 	"\x10CreateInvitation\x12\".unibus.v1.CreateInvitationRequest\x1a#.unibus.v1.CreateInvitationResponse\x12X\n" +
 	"\x0fListInvitations\x12!.unibus.v1.ListInvitationsRequest\x1a\".unibus.v1.ListInvitationsResponse\x12R\n" +
@@ -894,34 +938,38 @@ var file_unibus_v1_invitation_proto_goTypes = []any{
 	(*AcceptInvitationRequest)(nil),    // 12: unibus.v1.AcceptInvitationRequest
 	(*AcceptInvitationResponse)(nil),   // 13: unibus.v1.AcceptInvitationResponse
 	(*Signed)(nil),                     // 14: unibus.v1.Signed
-	(*ActorProof)(nil),                 // 15: unibus.v1.ActorProof
+	(*KnownAccessHead)(nil),            // 15: unibus.v1.KnownAccessHead
+	(*ActorProof)(nil),                 // 16: unibus.v1.ActorProof
+	(*AccessHead)(nil),                 // 17: unibus.v1.AccessHead
 }
 var file_unibus_v1_invitation_proto_depIdxs = []int32{
 	14, // 0: unibus.v1.Invitation.rooms:type_name -> unibus.v1.Signed
-	14, // 1: unibus.v1.StoredInvitation.invitation:type_name -> unibus.v1.Signed
-	15, // 2: unibus.v1.StoredInvitation.actor:type_name -> unibus.v1.ActorProof
-	14, // 3: unibus.v1.StoredInvitation.acceptance:type_name -> unibus.v1.Signed
-	14, // 4: unibus.v1.CreateInvitationRequest.invitation:type_name -> unibus.v1.Signed
-	15, // 5: unibus.v1.CreateInvitationRequest.actor:type_name -> unibus.v1.ActorProof
-	2,  // 6: unibus.v1.ListInvitationsResponse.invitations:type_name -> unibus.v1.StoredInvitation
-	2,  // 7: unibus.v1.GetInvitationResponse.invitation:type_name -> unibus.v1.StoredInvitation
-	8,  // 8: unibus.v1.GetInvitationResponse.heads:type_name -> unibus.v1.RosterHead
-	14, // 9: unibus.v1.AcceptInvitationRequest.acceptance:type_name -> unibus.v1.Signed
-	3,  // 10: unibus.v1.InvitationService.CreateInvitation:input_type -> unibus.v1.CreateInvitationRequest
-	5,  // 11: unibus.v1.InvitationService.ListInvitations:input_type -> unibus.v1.ListInvitationsRequest
-	7,  // 12: unibus.v1.InvitationService.GetInvitation:input_type -> unibus.v1.GetInvitationRequest
-	10, // 13: unibus.v1.InvitationService.WithdrawInvitation:input_type -> unibus.v1.WithdrawInvitationRequest
-	12, // 14: unibus.v1.InvitationService.AcceptInvitation:input_type -> unibus.v1.AcceptInvitationRequest
-	4,  // 15: unibus.v1.InvitationService.CreateInvitation:output_type -> unibus.v1.CreateInvitationResponse
-	6,  // 16: unibus.v1.InvitationService.ListInvitations:output_type -> unibus.v1.ListInvitationsResponse
-	9,  // 17: unibus.v1.InvitationService.GetInvitation:output_type -> unibus.v1.GetInvitationResponse
-	11, // 18: unibus.v1.InvitationService.WithdrawInvitation:output_type -> unibus.v1.WithdrawInvitationResponse
-	13, // 19: unibus.v1.InvitationService.AcceptInvitation:output_type -> unibus.v1.AcceptInvitationResponse
-	15, // [15:20] is the sub-list for method output_type
-	10, // [10:15] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	15, // 1: unibus.v1.Invitation.access:type_name -> unibus.v1.KnownAccessHead
+	14, // 2: unibus.v1.StoredInvitation.invitation:type_name -> unibus.v1.Signed
+	16, // 3: unibus.v1.StoredInvitation.actor:type_name -> unibus.v1.ActorProof
+	14, // 4: unibus.v1.StoredInvitation.acceptance:type_name -> unibus.v1.Signed
+	14, // 5: unibus.v1.CreateInvitationRequest.invitation:type_name -> unibus.v1.Signed
+	16, // 6: unibus.v1.CreateInvitationRequest.actor:type_name -> unibus.v1.ActorProof
+	2,  // 7: unibus.v1.ListInvitationsResponse.invitations:type_name -> unibus.v1.StoredInvitation
+	2,  // 8: unibus.v1.GetInvitationResponse.invitation:type_name -> unibus.v1.StoredInvitation
+	8,  // 9: unibus.v1.GetInvitationResponse.heads:type_name -> unibus.v1.RosterHead
+	14, // 10: unibus.v1.AcceptInvitationRequest.acceptance:type_name -> unibus.v1.Signed
+	17, // 11: unibus.v1.AcceptInvitationResponse.retry_after:type_name -> unibus.v1.AccessHead
+	3,  // 12: unibus.v1.InvitationService.CreateInvitation:input_type -> unibus.v1.CreateInvitationRequest
+	5,  // 13: unibus.v1.InvitationService.ListInvitations:input_type -> unibus.v1.ListInvitationsRequest
+	7,  // 14: unibus.v1.InvitationService.GetInvitation:input_type -> unibus.v1.GetInvitationRequest
+	10, // 15: unibus.v1.InvitationService.WithdrawInvitation:input_type -> unibus.v1.WithdrawInvitationRequest
+	12, // 16: unibus.v1.InvitationService.AcceptInvitation:input_type -> unibus.v1.AcceptInvitationRequest
+	4,  // 17: unibus.v1.InvitationService.CreateInvitation:output_type -> unibus.v1.CreateInvitationResponse
+	6,  // 18: unibus.v1.InvitationService.ListInvitations:output_type -> unibus.v1.ListInvitationsResponse
+	9,  // 19: unibus.v1.InvitationService.GetInvitation:output_type -> unibus.v1.GetInvitationResponse
+	11, // 20: unibus.v1.InvitationService.WithdrawInvitation:output_type -> unibus.v1.WithdrawInvitationResponse
+	13, // 21: unibus.v1.InvitationService.AcceptInvitation:output_type -> unibus.v1.AcceptInvitationResponse
+	17, // [17:22] is the sub-list for method output_type
+	12, // [12:17] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_invitation_proto_init() }

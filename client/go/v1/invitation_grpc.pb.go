@@ -40,7 +40,7 @@ type InvitationServiceClient interface {
 	ListInvitations(ctx context.Context, in *ListInvitationsRequest, opts ...grpc.CallOption) (*ListInvitationsResponse, error)
 	// Returns the invitation of a user, to that user or to an admin.
 	GetInvitation(ctx context.Context, in *GetInvitationRequest, opts ...grpc.CallOption) (*GetInvitationResponse, error)
-	// Deletes an unused invitation. Admins only.
+	// Deletes an unused invitation. Admins only. Fails with VERSION_SKEW once the access log has begun (see AccessWithdraw).
 	WithdrawInvitation(ctx context.Context, in *WithdrawInvitationRequest, opts ...grpc.CallOption) (*WithdrawInvitationResponse, error)
 	// Adds the invited user. Needs no sign-in. It can be repeated with the same user key, also after the invitation has
 	// expired. The user then signs in, and adds themselves to each room with AppendRoster (see RosterEvent.invitation).
@@ -119,7 +119,7 @@ type InvitationServiceServer interface {
 	ListInvitations(context.Context, *ListInvitationsRequest) (*ListInvitationsResponse, error)
 	// Returns the invitation of a user, to that user or to an admin.
 	GetInvitation(context.Context, *GetInvitationRequest) (*GetInvitationResponse, error)
-	// Deletes an unused invitation. Admins only.
+	// Deletes an unused invitation. Admins only. Fails with VERSION_SKEW once the access log has begun (see AccessWithdraw).
 	WithdrawInvitation(context.Context, *WithdrawInvitationRequest) (*WithdrawInvitationResponse, error)
 	// Adds the invited user. Needs no sign-in. It can be repeated with the same user key, also after the invitation has
 	// expired. The user then signs in, and adds themselves to each room with AppendRoster (see RosterEvent.invitation).

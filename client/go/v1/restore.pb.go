@@ -79,7 +79,7 @@ func (x RestoreConsumerRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RestoreConsumerRequest_Step.Descriptor instead.
 func (RestoreConsumerRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{9, 0}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{7, 0}
 }
 
 // A step.
@@ -137,7 +137,7 @@ func (x RestoreRoomRequest_Step) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use RestoreRoomRequest_Step.Descriptor instead.
 func (RestoreRoomRequest_Step) EnumDescriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{13, 0}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{11, 0}
 }
 
 // The statement of the cluster's offline client authority that a restore has lost the changes of a period. Nodes cannot
@@ -151,8 +151,11 @@ type RestoreNotice struct {
 	// End of the period, milliseconds since the Unix epoch: the time of the signature.
 	LostUntilMs uint64 `protobuf:"varint,3,opt,name=lost_until_ms,json=lostUntilMs,proto3" json:"lost_until_ms,omitempty"`
 	// One signature for each generation of the authority: ECDSA with P-256 and SHA-256, in ASN.1, over
-	// "unibus/restore-notice/v1\0", the cluster's id, and the three numbers above as 8 bytes each, big-endian.
-	Signatures    [][]byte `protobuf:"bytes,4,rep,name=signatures,proto3" json:"signatures,omitempty"`
+	// "unibus/restore-notice/v1\0", the cluster's id, and the three numbers above as 8 bytes each, big-endian. If `access`
+	// is set, its height follows in the same form, and then its hash.
+	Signatures [][]byte `protobuf:"bytes,4,rep,name=signatures,proto3" json:"signatures,omitempty"`
+	// The head of the access log at the opening, from which the log goes on. Not set if the cluster had no log.
+	Access        *AccessHead `protobuf:"bytes,5,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +214,13 @@ func (x *RestoreNotice) GetLostUntilMs() uint64 {
 func (x *RestoreNotice) GetSignatures() [][]byte {
 	if x != nil {
 		return x.Signatures
+	}
+	return nil
+}
+
+func (x *RestoreNotice) GetAccess() *AccessHead {
+	if x != nil {
+		return x.Access
 	}
 	return nil
 }
@@ -387,7 +397,7 @@ type ListRestoresResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The current history.
 	History uint64 `protobuf:"fixed64,1,opt,name=history,proto3" json:"history,omitempty"`
-	// The notices of those restores that have one, oldest first. Nodes do not verify them.
+	// The notices of those restores that have one, oldest first.
 	Notices       []*RestoreNotice `protobuf:"bytes,2,rep,name=notices,proto3" json:"notices,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -437,89 +447,6 @@ func (x *ListRestoresResponse) GetNotices() []*RestoreNotice {
 	return nil
 }
 
-// Stores a notice.
-type PutRestoreNoticeRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The notice.
-	Notice        *RestoreNotice `protobuf:"bytes,1,opt,name=notice,proto3" json:"notice,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutRestoreNoticeRequest) Reset() {
-	*x = PutRestoreNoticeRequest{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutRestoreNoticeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutRestoreNoticeRequest) ProtoMessage() {}
-
-func (x *PutRestoreNoticeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutRestoreNoticeRequest.ProtoReflect.Descriptor instead.
-func (*PutRestoreNoticeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *PutRestoreNoticeRequest) GetNotice() *RestoreNotice {
-	if x != nil {
-		return x.Notice
-	}
-	return nil
-}
-
-// Done.
-type PutRestoreNoticeResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutRestoreNoticeResponse) Reset() {
-	*x = PutRestoreNoticeResponse{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutRestoreNoticeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutRestoreNoticeResponse) ProtoMessage() {}
-
-func (x *PutRestoreNoticeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutRestoreNoticeResponse.ProtoReflect.Descriptor instead.
-func (*PutRestoreNoticeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{6}
-}
-
 // A consumer of a backup.
 type SavedConsumer struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -552,7 +479,7 @@ type SavedConsumer struct {
 
 func (x *SavedConsumer) Reset() {
 	*x = SavedConsumer{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[7]
+	mi := &file_unibus_v1_restore_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -564,7 +491,7 @@ func (x *SavedConsumer) String() string {
 func (*SavedConsumer) ProtoMessage() {}
 
 func (x *SavedConsumer) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[7]
+	mi := &file_unibus_v1_restore_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -577,7 +504,7 @@ func (x *SavedConsumer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedConsumer.ProtoReflect.Descriptor instead.
 func (*SavedConsumer) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{7}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SavedConsumer) GetUser() string {
@@ -678,7 +605,7 @@ type SavedJob struct {
 
 func (x *SavedJob) Reset() {
 	*x = SavedJob{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[8]
+	mi := &file_unibus_v1_restore_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -690,7 +617,7 @@ func (x *SavedJob) String() string {
 func (*SavedJob) ProtoMessage() {}
 
 func (x *SavedJob) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[8]
+	mi := &file_unibus_v1_restore_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -703,7 +630,7 @@ func (x *SavedJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedJob.ProtoReflect.Descriptor instead.
 func (*SavedJob) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{8}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SavedJob) GetSequence() uint64 {
@@ -763,7 +690,7 @@ type RestoreConsumerRequest struct {
 
 func (x *RestoreConsumerRequest) Reset() {
 	*x = RestoreConsumerRequest{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[9]
+	mi := &file_unibus_v1_restore_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +702,7 @@ func (x *RestoreConsumerRequest) String() string {
 func (*RestoreConsumerRequest) ProtoMessage() {}
 
 func (x *RestoreConsumerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[9]
+	mi := &file_unibus_v1_restore_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +715,7 @@ func (x *RestoreConsumerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreConsumerRequest.ProtoReflect.Descriptor instead.
 func (*RestoreConsumerRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *RestoreConsumerRequest) GetRoom() *RoomRef {
@@ -823,7 +750,7 @@ type RestoreConsumerResponse struct {
 
 func (x *RestoreConsumerResponse) Reset() {
 	*x = RestoreConsumerResponse{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[10]
+	mi := &file_unibus_v1_restore_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -835,7 +762,7 @@ func (x *RestoreConsumerResponse) String() string {
 func (*RestoreConsumerResponse) ProtoMessage() {}
 
 func (x *RestoreConsumerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[10]
+	mi := &file_unibus_v1_restore_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -848,7 +775,7 @@ func (x *RestoreConsumerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreConsumerResponse.ProtoReflect.Descriptor instead.
 func (*RestoreConsumerResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RestoreConsumerResponse) GetIsHeld() bool {
@@ -879,7 +806,7 @@ type RoomCopy struct {
 
 func (x *RoomCopy) Reset() {
 	*x = RoomCopy{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[11]
+	mi := &file_unibus_v1_restore_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +818,7 @@ func (x *RoomCopy) String() string {
 func (*RoomCopy) ProtoMessage() {}
 
 func (x *RoomCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[11]
+	mi := &file_unibus_v1_restore_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +831,7 @@ func (x *RoomCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomCopy.ProtoReflect.Descriptor instead.
 func (*RoomCopy) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *RoomCopy) GetSource() []byte {
@@ -964,7 +891,7 @@ type SavedId struct {
 
 func (x *SavedId) Reset() {
 	*x = SavedId{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[12]
+	mi := &file_unibus_v1_restore_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -976,7 +903,7 @@ func (x *SavedId) String() string {
 func (*SavedId) ProtoMessage() {}
 
 func (x *SavedId) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[12]
+	mi := &file_unibus_v1_restore_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -989,7 +916,7 @@ func (x *SavedId) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SavedId.ProtoReflect.Descriptor instead.
 func (*SavedId) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SavedId) GetHash() []byte {
@@ -1030,7 +957,7 @@ type RestoreRoomRequest struct {
 
 func (x *RestoreRoomRequest) Reset() {
 	*x = RestoreRoomRequest{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[13]
+	mi := &file_unibus_v1_restore_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1042,7 +969,7 @@ func (x *RestoreRoomRequest) String() string {
 func (*RestoreRoomRequest) ProtoMessage() {}
 
 func (x *RestoreRoomRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[13]
+	mi := &file_unibus_v1_restore_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1055,7 +982,7 @@ func (x *RestoreRoomRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRoomRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRoomRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *RestoreRoomRequest) GetRoom() *RoomRef {
@@ -1097,7 +1024,7 @@ type RestoreRoomResponse struct {
 
 func (x *RestoreRoomResponse) Reset() {
 	*x = RestoreRoomResponse{}
-	mi := &file_unibus_v1_restore_proto_msgTypes[14]
+	mi := &file_unibus_v1_restore_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1109,7 +1036,7 @@ func (x *RestoreRoomResponse) String() string {
 func (*RestoreRoomResponse) ProtoMessage() {}
 
 func (x *RestoreRoomResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_restore_proto_msgTypes[14]
+	mi := &file_unibus_v1_restore_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1122,7 +1049,7 @@ func (x *RestoreRoomResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRoomResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRoomResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_restore_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RestoreRoomResponse) GetCopy() *RoomCopy {
@@ -1136,7 +1063,7 @@ var File_unibus_v1_restore_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\n" +
-	"\x17unibus/v1/restore.proto\x12\tunibus.v1\x1a\x18unibus/v1/consumer.proto\x1a\x14unibus/v1/room.proto\"\x8f\x01\n" +
+	"\x17unibus/v1/restore.proto\x12\tunibus.v1\x1a\x18unibus/v1/consumer.proto\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\"\xbe\x01\n" +
 	"\rRestoreNotice\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x06R\ahistory\x12 \n" +
 	"\flost_from_ms\x18\x02 \x01(\x04R\n" +
@@ -1144,7 +1071,8 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\rlost_until_ms\x18\x03 \x01(\x04R\vlostUntilMs\x12\x1e\n" +
 	"\n" +
 	"signatures\x18\x04 \x03(\fR\n" +
-	"signatures\"\x80\x01\n" +
+	"signatures\x12-\n" +
+	"\x06access\x18\x05 \x01(\v2\x15.unibus.v1.AccessHeadR\x06access\"\x80\x01\n" +
 	"\x0eFindCutRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x18\n" +
 	"\ahistory\x18\x02 \x01(\x06R\ahistory\x12\x1f\n" +
@@ -1158,10 +1086,7 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\x13ListRestoresRequest\"d\n" +
 	"\x14ListRestoresResponse\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x06R\ahistory\x122\n" +
-	"\anotices\x18\x02 \x03(\v2\x18.unibus.v1.RestoreNoticeR\anotices\"K\n" +
-	"\x17PutRestoreNoticeRequest\x120\n" +
-	"\x06notice\x18\x01 \x01(\v2\x18.unibus.v1.RestoreNoticeR\x06notice\"\x1a\n" +
-	"\x18PutRestoreNoticeResponse\"\xa6\x03\n" +
+	"\anotices\x18\x02 \x03(\v2\x18.unibus.v1.RestoreNoticeR\anotices\"\xa6\x03\n" +
 	"\rSavedConsumer\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x127\n" +
@@ -1222,11 +1147,10 @@ const file_unibus_v1_restore_proto_rawDesc = "" +
 	"\bSTEP_IDS\x10\x02\x12\x0f\n" +
 	"\vSTEP_FINISH\x10\x03\">\n" +
 	"\x13RestoreRoomResponse\x12'\n" +
-	"\x04copy\x18\x01 \x01(\v2\x13.unibus.v1.RoomCopyR\x04copy2\xa8\x03\n" +
+	"\x04copy\x18\x01 \x01(\v2\x13.unibus.v1.RoomCopyR\x04copy2\xcb\x02\n" +
 	"\x0eRestoreService\x12@\n" +
 	"\aFindCut\x12\x19.unibus.v1.FindCutRequest\x1a\x1a.unibus.v1.FindCutResponse\x12O\n" +
-	"\fListRestores\x12\x1e.unibus.v1.ListRestoresRequest\x1a\x1f.unibus.v1.ListRestoresResponse\x12[\n" +
-	"\x10PutRestoreNotice\x12\".unibus.v1.PutRestoreNoticeRequest\x1a#.unibus.v1.PutRestoreNoticeResponse\x12X\n" +
+	"\fListRestores\x12\x1e.unibus.v1.ListRestoresRequest\x1a\x1f.unibus.v1.ListRestoresResponse\x12X\n" +
 	"\x0fRestoreConsumer\x12!.unibus.v1.RestoreConsumerRequest\x1a\".unibus.v1.RestoreConsumerResponse\x12L\n" +
 	"\vRestoreRoom\x12\x1d.unibus.v1.RestoreRoomRequest\x1a\x1e.unibus.v1.RestoreRoomResponseB;\n" +
 	"\tunibus.v1B\fRestoreProtoP\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
@@ -1244,7 +1168,7 @@ func file_unibus_v1_restore_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_restore_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_unibus_v1_restore_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_unibus_v1_restore_proto_goTypes = []any{
 	(RestoreConsumerRequest_Step)(0), // 0: unibus.v1.RestoreConsumerRequest.Step
 	(RestoreRoomRequest_Step)(0),     // 1: unibus.v1.RestoreRoomRequest.Step
@@ -1253,50 +1177,47 @@ var file_unibus_v1_restore_proto_goTypes = []any{
 	(*FindCutResponse)(nil),          // 4: unibus.v1.FindCutResponse
 	(*ListRestoresRequest)(nil),      // 5: unibus.v1.ListRestoresRequest
 	(*ListRestoresResponse)(nil),     // 6: unibus.v1.ListRestoresResponse
-	(*PutRestoreNoticeRequest)(nil),  // 7: unibus.v1.PutRestoreNoticeRequest
-	(*PutRestoreNoticeResponse)(nil), // 8: unibus.v1.PutRestoreNoticeResponse
-	(*SavedConsumer)(nil),            // 9: unibus.v1.SavedConsumer
-	(*SavedJob)(nil),                 // 10: unibus.v1.SavedJob
-	(*RestoreConsumerRequest)(nil),   // 11: unibus.v1.RestoreConsumerRequest
-	(*RestoreConsumerResponse)(nil),  // 12: unibus.v1.RestoreConsumerResponse
-	(*RoomCopy)(nil),                 // 13: unibus.v1.RoomCopy
-	(*SavedId)(nil),                  // 14: unibus.v1.SavedId
-	(*RestoreRoomRequest)(nil),       // 15: unibus.v1.RestoreRoomRequest
-	(*RestoreRoomResponse)(nil),      // 16: unibus.v1.RestoreRoomResponse
-	(*RoomRef)(nil),                  // 17: unibus.v1.RoomRef
-	(*ConsumerSettings)(nil),         // 18: unibus.v1.ConsumerSettings
-	(*Rate)(nil),                     // 19: unibus.v1.Rate
-	(*SequenceRange)(nil),            // 20: unibus.v1.SequenceRange
+	(*SavedConsumer)(nil),            // 7: unibus.v1.SavedConsumer
+	(*SavedJob)(nil),                 // 8: unibus.v1.SavedJob
+	(*RestoreConsumerRequest)(nil),   // 9: unibus.v1.RestoreConsumerRequest
+	(*RestoreConsumerResponse)(nil),  // 10: unibus.v1.RestoreConsumerResponse
+	(*RoomCopy)(nil),                 // 11: unibus.v1.RoomCopy
+	(*SavedId)(nil),                  // 12: unibus.v1.SavedId
+	(*RestoreRoomRequest)(nil),       // 13: unibus.v1.RestoreRoomRequest
+	(*RestoreRoomResponse)(nil),      // 14: unibus.v1.RestoreRoomResponse
+	(*AccessHead)(nil),               // 15: unibus.v1.AccessHead
+	(*RoomRef)(nil),                  // 16: unibus.v1.RoomRef
+	(*ConsumerSettings)(nil),         // 17: unibus.v1.ConsumerSettings
+	(*Rate)(nil),                     // 18: unibus.v1.Rate
+	(*SequenceRange)(nil),            // 19: unibus.v1.SequenceRange
 }
 var file_unibus_v1_restore_proto_depIdxs = []int32{
-	17, // 0: unibus.v1.FindCutRequest.room:type_name -> unibus.v1.RoomRef
-	2,  // 1: unibus.v1.ListRestoresResponse.notices:type_name -> unibus.v1.RestoreNotice
-	2,  // 2: unibus.v1.PutRestoreNoticeRequest.notice:type_name -> unibus.v1.RestoreNotice
-	18, // 3: unibus.v1.SavedConsumer.settings:type_name -> unibus.v1.ConsumerSettings
-	19, // 4: unibus.v1.SavedConsumer.rate:type_name -> unibus.v1.Rate
-	10, // 5: unibus.v1.SavedConsumer.jobs:type_name -> unibus.v1.SavedJob
-	20, // 6: unibus.v1.SavedConsumer.set_aside:type_name -> unibus.v1.SequenceRange
-	20, // 7: unibus.v1.SavedConsumer.skipped:type_name -> unibus.v1.SequenceRange
-	17, // 8: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
-	9,  // 9: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
+	15, // 0: unibus.v1.RestoreNotice.access:type_name -> unibus.v1.AccessHead
+	16, // 1: unibus.v1.FindCutRequest.room:type_name -> unibus.v1.RoomRef
+	2,  // 2: unibus.v1.ListRestoresResponse.notices:type_name -> unibus.v1.RestoreNotice
+	17, // 3: unibus.v1.SavedConsumer.settings:type_name -> unibus.v1.ConsumerSettings
+	18, // 4: unibus.v1.SavedConsumer.rate:type_name -> unibus.v1.Rate
+	8,  // 5: unibus.v1.SavedConsumer.jobs:type_name -> unibus.v1.SavedJob
+	19, // 6: unibus.v1.SavedConsumer.set_aside:type_name -> unibus.v1.SequenceRange
+	19, // 7: unibus.v1.SavedConsumer.skipped:type_name -> unibus.v1.SequenceRange
+	16, // 8: unibus.v1.RestoreConsumerRequest.room:type_name -> unibus.v1.RoomRef
+	7,  // 9: unibus.v1.RestoreConsumerRequest.consumer:type_name -> unibus.v1.SavedConsumer
 	0,  // 10: unibus.v1.RestoreConsumerRequest.step:type_name -> unibus.v1.RestoreConsumerRequest.Step
-	17, // 11: unibus.v1.RestoreRoomRequest.room:type_name -> unibus.v1.RoomRef
+	16, // 11: unibus.v1.RestoreRoomRequest.room:type_name -> unibus.v1.RoomRef
 	1,  // 12: unibus.v1.RestoreRoomRequest.step:type_name -> unibus.v1.RestoreRoomRequest.Step
-	13, // 13: unibus.v1.RestoreRoomRequest.copy:type_name -> unibus.v1.RoomCopy
-	14, // 14: unibus.v1.RestoreRoomRequest.ids:type_name -> unibus.v1.SavedId
-	13, // 15: unibus.v1.RestoreRoomResponse.copy:type_name -> unibus.v1.RoomCopy
+	11, // 13: unibus.v1.RestoreRoomRequest.copy:type_name -> unibus.v1.RoomCopy
+	12, // 14: unibus.v1.RestoreRoomRequest.ids:type_name -> unibus.v1.SavedId
+	11, // 15: unibus.v1.RestoreRoomResponse.copy:type_name -> unibus.v1.RoomCopy
 	3,  // 16: unibus.v1.RestoreService.FindCut:input_type -> unibus.v1.FindCutRequest
 	5,  // 17: unibus.v1.RestoreService.ListRestores:input_type -> unibus.v1.ListRestoresRequest
-	7,  // 18: unibus.v1.RestoreService.PutRestoreNotice:input_type -> unibus.v1.PutRestoreNoticeRequest
-	11, // 19: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
-	15, // 20: unibus.v1.RestoreService.RestoreRoom:input_type -> unibus.v1.RestoreRoomRequest
-	4,  // 21: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
-	6,  // 22: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
-	8,  // 23: unibus.v1.RestoreService.PutRestoreNotice:output_type -> unibus.v1.PutRestoreNoticeResponse
-	12, // 24: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
-	16, // 25: unibus.v1.RestoreService.RestoreRoom:output_type -> unibus.v1.RestoreRoomResponse
-	21, // [21:26] is the sub-list for method output_type
-	16, // [16:21] is the sub-list for method input_type
+	9,  // 18: unibus.v1.RestoreService.RestoreConsumer:input_type -> unibus.v1.RestoreConsumerRequest
+	13, // 19: unibus.v1.RestoreService.RestoreRoom:input_type -> unibus.v1.RestoreRoomRequest
+	4,  // 20: unibus.v1.RestoreService.FindCut:output_type -> unibus.v1.FindCutResponse
+	6,  // 21: unibus.v1.RestoreService.ListRestores:output_type -> unibus.v1.ListRestoresResponse
+	10, // 22: unibus.v1.RestoreService.RestoreConsumer:output_type -> unibus.v1.RestoreConsumerResponse
+	14, // 23: unibus.v1.RestoreService.RestoreRoom:output_type -> unibus.v1.RestoreRoomResponse
+	20, // [20:24] is the sub-list for method output_type
+	16, // [16:20] is the sub-list for method input_type
 	16, // [16:16] is the sub-list for extension type_name
 	16, // [16:16] is the sub-list for extension extendee
 	0,  // [0:16] is the sub-list for field type_name
@@ -1309,6 +1230,7 @@ func file_unibus_v1_restore_proto_init() {
 	}
 	file_unibus_v1_consumer_proto_init()
 	file_unibus_v1_room_proto_init()
+	file_unibus_v1_signed_proto_init()
 	file_unibus_v1_restore_proto_msgTypes[1].OneofWrappers = []any{}
 	file_unibus_v1_restore_proto_msgTypes[2].OneofWrappers = []any{}
 	type x struct{}
@@ -1317,7 +1239,7 @@ func file_unibus_v1_restore_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_restore_proto_rawDesc), len(file_unibus_v1_restore_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   15,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

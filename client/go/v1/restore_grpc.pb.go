@@ -19,11 +19,10 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	RestoreService_FindCut_FullMethodName          = "/unibus.v1.RestoreService/FindCut"
-	RestoreService_ListRestores_FullMethodName     = "/unibus.v1.RestoreService/ListRestores"
-	RestoreService_PutRestoreNotice_FullMethodName = "/unibus.v1.RestoreService/PutRestoreNotice"
-	RestoreService_RestoreConsumer_FullMethodName  = "/unibus.v1.RestoreService/RestoreConsumer"
-	RestoreService_RestoreRoom_FullMethodName      = "/unibus.v1.RestoreService/RestoreRoom"
+	RestoreService_FindCut_FullMethodName         = "/unibus.v1.RestoreService/FindCut"
+	RestoreService_ListRestores_FullMethodName    = "/unibus.v1.RestoreService/ListRestores"
+	RestoreService_RestoreConsumer_FullMethodName = "/unibus.v1.RestoreService/RestoreConsumer"
+	RestoreService_RestoreRoom_FullMethodName     = "/unibus.v1.RestoreService/RestoreRoom"
 )
 
 // RestoreServiceClient is the client API for RestoreService service.
@@ -39,9 +38,6 @@ type RestoreServiceClient interface {
 	FindCut(ctx context.Context, in *FindCutRequest, opts ...grpc.CallOption) (*FindCutResponse, error)
 	// Returns the current history, and the signed notices of all restores.
 	ListRestores(ctx context.Context, in *ListRestoresRequest, opts ...grpc.CallOption) (*ListRestoresResponse, error)
-	// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
-	// to repeat.
-	PutRestoreNotice(ctx context.Context, in *PutRestoreNoticeRequest, opts ...grpc.CallOption) (*PutRestoreNoticeResponse, error)
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
 	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(ctx context.Context, in *RestoreConsumerRequest, opts ...grpc.CallOption) (*RestoreConsumerResponse, error)
@@ -72,16 +68,6 @@ func (c *restoreServiceClient) ListRestores(ctx context.Context, in *ListRestore
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListRestoresResponse)
 	err := c.cc.Invoke(ctx, RestoreService_ListRestores_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *restoreServiceClient) PutRestoreNotice(ctx context.Context, in *PutRestoreNoticeRequest, opts ...grpc.CallOption) (*PutRestoreNoticeResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PutRestoreNoticeResponse)
-	err := c.cc.Invoke(ctx, RestoreService_PutRestoreNotice_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -121,9 +107,6 @@ type RestoreServiceServer interface {
 	FindCut(context.Context, *FindCutRequest) (*FindCutResponse, error)
 	// Returns the current history, and the signed notices of all restores.
 	ListRestores(context.Context, *ListRestoresRequest) (*ListRestoresResponse, error)
-	// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
-	// to repeat.
-	PutRestoreNotice(context.Context, *PutRestoreNoticeRequest) (*PutRestoreNoticeResponse, error)
 	// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
 	// of the room. A consumer is restored only once, so each step is safe to repeat.
 	RestoreConsumer(context.Context, *RestoreConsumerRequest) (*RestoreConsumerResponse, error)
@@ -145,9 +128,6 @@ func (UnimplementedRestoreServiceServer) FindCut(context.Context, *FindCutReques
 }
 func (UnimplementedRestoreServiceServer) ListRestores(context.Context, *ListRestoresRequest) (*ListRestoresResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListRestores not implemented")
-}
-func (UnimplementedRestoreServiceServer) PutRestoreNotice(context.Context, *PutRestoreNoticeRequest) (*PutRestoreNoticeResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PutRestoreNotice not implemented")
 }
 func (UnimplementedRestoreServiceServer) RestoreConsumer(context.Context, *RestoreConsumerRequest) (*RestoreConsumerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RestoreConsumer not implemented")
@@ -212,24 +192,6 @@ func _RestoreService_ListRestores_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
-func _RestoreService_PutRestoreNotice_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PutRestoreNoticeRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(RestoreServiceServer).PutRestoreNotice(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: RestoreService_PutRestoreNotice_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(RestoreServiceServer).PutRestoreNotice(ctx, req.(*PutRestoreNoticeRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _RestoreService_RestoreConsumer_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RestoreConsumerRequest)
 	if err := dec(in); err != nil {
@@ -280,10 +242,6 @@ var RestoreService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListRestores",
 			Handler:    _RestoreService_ListRestores_Handler,
-		},
-		{
-			MethodName: "PutRestoreNotice",
-			Handler:    _RestoreService_PutRestoreNotice_Handler,
 		},
 		{
 			MethodName: "RestoreConsumer",

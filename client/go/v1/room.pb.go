@@ -1075,8 +1075,10 @@ type ReadRosterResponse struct {
 	Keyrings bool `protobuf:"varint,4,opt,name=keyrings,proto3" json:"keyrings,omitempty"`
 	// The cluster's history (see RestoreService). Pages of different histories do not continue each other.
 	History uint64 `protobuf:"fixed64,5,opt,name=history,proto3" json:"history,omitempty"`
-	// See ClusterRoot.key_ends. A client that finds another value than before asks for the ends that it lacks.
-	KeyEnds       uint64 `protobuf:"fixed64,6,opt,name=key_ends,json=keyEnds,proto3" json:"key_ends,omitempty"`
+	// See ClusterRoot.key_ends.
+	KeyEnds uint64 `protobuf:"fixed64,6,opt,name=key_ends,json=keyEnds,proto3" json:"key_ends,omitempty"`
+	// See ClusterRoot.access.
+	Access        *AccessHead `protobuf:"bytes,7,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1151,6 +1153,13 @@ func (x *ReadRosterResponse) GetKeyEnds() uint64 {
 		return x.KeyEnds
 	}
 	return 0
+}
+
+func (x *ReadRosterResponse) GetAccess() *AccessHead {
+	if x != nil {
+		return x.Access
+	}
+	return nil
 }
 
 // An epoch that began without a roster event: a member, or a device of a member, was revoked in the cluster. In a room
@@ -1632,7 +1641,7 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"\vRosterEntry\x12'\n" +
 	"\x05event\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x05event\x12+\n" +
 	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12\x1a\n" +
-	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\xe4\x01\n" +
+	"\bsequence\x18\x03 \x01(\x04R\bsequence\"\x93\x02\n" +
 	"\x12ReadRosterResponse\x120\n" +
 	"\aentries\x18\x01 \x03(\v2\x16.unibus.v1.RosterEntryR\aentries\x12*\n" +
 	"\x05bumps\x18\x02 \x03(\v2\x14.unibus.v1.EpochBumpR\x05bumps\x12\x1f\n" +
@@ -1640,7 +1649,8 @@ const file_unibus_v1_room_proto_rawDesc = "" +
 	"isComplete\x12\x1a\n" +
 	"\bkeyrings\x18\x04 \x01(\bR\bkeyrings\x12\x18\n" +
 	"\ahistory\x18\x05 \x01(\x06R\ahistory\x12\x19\n" +
-	"\bkey_ends\x18\x06 \x01(\x06R\akeyEnds\"Z\n" +
+	"\bkey_ends\x18\x06 \x01(\x06R\akeyEnds\x12-\n" +
+	"\x06access\x18\a \x01(\v2\x15.unibus.v1.AccessHeadR\x06access\"Z\n" +
 	"\tEpochBump\x12\x14\n" +
 	"\x05epoch\x18\x01 \x01(\x04R\x05epoch\x12#\n" +
 	"\rfrom_sequence\x18\x02 \x01(\x04R\ffromSequence\x12\x12\n" +
@@ -1715,7 +1725,8 @@ var file_unibus_v1_room_proto_goTypes = []any{
 	(*RoomPolicy)(nil),           // 21: unibus.v1.RoomPolicy
 	(RoomRole)(0),                // 22: unibus.v1.RoomRole
 	(*Signed)(nil),               // 23: unibus.v1.Signed
-	(*RoomRetention)(nil),        // 24: unibus.v1.RoomRetention
+	(*AccessHead)(nil),           // 24: unibus.v1.AccessHead
+	(*RoomRetention)(nil),        // 25: unibus.v1.RoomRetention
 }
 var file_unibus_v1_room_proto_depIdxs = []int32{
 	21, // 0: unibus.v1.Room.policy:type_name -> unibus.v1.RoomPolicy
@@ -1736,31 +1747,32 @@ var file_unibus_v1_room_proto_depIdxs = []int32{
 	2,  // 15: unibus.v1.RosterEntry.actor:type_name -> unibus.v1.ActorProof
 	13, // 16: unibus.v1.ReadRosterResponse.entries:type_name -> unibus.v1.RosterEntry
 	15, // 17: unibus.v1.ReadRosterResponse.bumps:type_name -> unibus.v1.EpochBump
-	23, // 18: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
-	2,  // 19: unibus.v1.AppendRosterRequest.actor:type_name -> unibus.v1.ActorProof
-	1,  // 20: unibus.v1.AppendRosterResponse.room:type_name -> unibus.v1.Room
-	0,  // 21: unibus.v1.PurgeRoomRequest.room:type_name -> unibus.v1.RoomRef
-	1,  // 22: unibus.v1.PurgeRoomResponse.room:type_name -> unibus.v1.Room
-	24, // 23: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
-	3,  // 24: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
-	5,  // 25: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
-	7,  // 26: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
-	10, // 27: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
-	12, // 28: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
-	16, // 29: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
-	18, // 30: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
-	4,  // 31: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
-	6,  // 32: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
-	8,  // 33: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
-	11, // 34: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
-	14, // 35: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
-	17, // 36: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
-	19, // 37: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
-	31, // [31:38] is the sub-list for method output_type
-	24, // [24:31] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	24, // 18: unibus.v1.ReadRosterResponse.access:type_name -> unibus.v1.AccessHead
+	23, // 19: unibus.v1.AppendRosterRequest.event:type_name -> unibus.v1.Signed
+	2,  // 20: unibus.v1.AppendRosterRequest.actor:type_name -> unibus.v1.ActorProof
+	1,  // 21: unibus.v1.AppendRosterResponse.room:type_name -> unibus.v1.Room
+	0,  // 22: unibus.v1.PurgeRoomRequest.room:type_name -> unibus.v1.RoomRef
+	1,  // 23: unibus.v1.PurgeRoomResponse.room:type_name -> unibus.v1.Room
+	25, // 24: unibus.v1.RetentionSettings.retention:type_name -> unibus.v1.RoomRetention
+	3,  // 25: unibus.v1.RoomService.CreateRoom:input_type -> unibus.v1.CreateRoomRequest
+	5,  // 26: unibus.v1.RoomService.GetRoom:input_type -> unibus.v1.GetRoomRequest
+	7,  // 27: unibus.v1.RoomService.ListRooms:input_type -> unibus.v1.ListRoomsRequest
+	10, // 28: unibus.v1.RoomService.ListMembers:input_type -> unibus.v1.ListMembersRequest
+	12, // 29: unibus.v1.RoomService.ReadRoster:input_type -> unibus.v1.ReadRosterRequest
+	16, // 30: unibus.v1.RoomService.AppendRoster:input_type -> unibus.v1.AppendRosterRequest
+	18, // 31: unibus.v1.RoomService.PurgeRoom:input_type -> unibus.v1.PurgeRoomRequest
+	4,  // 32: unibus.v1.RoomService.CreateRoom:output_type -> unibus.v1.CreateRoomResponse
+	6,  // 33: unibus.v1.RoomService.GetRoom:output_type -> unibus.v1.GetRoomResponse
+	8,  // 34: unibus.v1.RoomService.ListRooms:output_type -> unibus.v1.ListRoomsResponse
+	11, // 35: unibus.v1.RoomService.ListMembers:output_type -> unibus.v1.ListMembersResponse
+	14, // 36: unibus.v1.RoomService.ReadRoster:output_type -> unibus.v1.ReadRosterResponse
+	17, // 37: unibus.v1.RoomService.AppendRoster:output_type -> unibus.v1.AppendRosterResponse
+	19, // 38: unibus.v1.RoomService.PurgeRoom:output_type -> unibus.v1.PurgeRoomResponse
+	32, // [32:39] is the sub-list for method output_type
+	25, // [25:32] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_room_proto_init() }

@@ -323,7 +323,7 @@ func (x *Signature) GetSignature() []byte {
 type Signed struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// "device-bundle", "device-list", "roster-event", "one-time-key", "session-cert", "key-backup", "key-change",
-	// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end" or "token".
+	// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end", "access-head" or "token".
 	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
 	// The encoded document of that type.
 	Payload []byte `protobuf:"bytes,2,opt,name=payload,proto3" json:"payload,omitempty"`
@@ -1689,6 +1689,125 @@ func (x *KeyChange) GetCreatedMs() uint64 {
 	return 0
 }
 
+// Payload of a Signed of type "access-head": a place in the access log (see AccessService).
+type AccessHead struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of entries up to this place.
+	Height uint64 `protobuf:"varint,1,opt,name=height,proto3" json:"height,omitempty"`
+	// SHA-256(hash of the height before || AccessRecord.entry). The hash of height 0 is 32 zero bytes.
+	Hash          []byte `protobuf:"bytes,2,opt,name=hash,proto3" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AccessHead) Reset() {
+	*x = AccessHead{}
+	mi := &file_unibus_v1_signed_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AccessHead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AccessHead) ProtoMessage() {}
+
+func (x *AccessHead) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_signed_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AccessHead.ProtoReflect.Descriptor instead.
+func (*AccessHead) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_signed_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *AccessHead) GetHeight() uint64 {
+	if x != nil {
+		return x.Height
+	}
+	return 0
+}
+
+func (x *AccessHead) GetHash() []byte {
+	if x != nil {
+		return x.Hash
+	}
+	return nil
+}
+
+// A head of the access log that a device has verified, and hands on with credentials.
+type KnownAccessHead struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The head.
+	Head *AccessHead `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
+	// Time at which a device first saw it, milliseconds since the Unix epoch.
+	LearntMs uint64 `protobuf:"varint,2,opt,name=learnt_ms,json=learntMs,proto3" json:"learnt_ms,omitempty"`
+	// The cluster's history in which it was last seen (see RestoreService).
+	History       uint64 `protobuf:"fixed64,3,opt,name=history,proto3" json:"history,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KnownAccessHead) Reset() {
+	*x = KnownAccessHead{}
+	mi := &file_unibus_v1_signed_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KnownAccessHead) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KnownAccessHead) ProtoMessage() {}
+
+func (x *KnownAccessHead) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_signed_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KnownAccessHead.ProtoReflect.Descriptor instead.
+func (*KnownAccessHead) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_signed_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *KnownAccessHead) GetHead() *AccessHead {
+	if x != nil {
+		return x.Head
+	}
+	return nil
+}
+
+func (x *KnownAccessHead) GetLearntMs() uint64 {
+	if x != nil {
+		return x.LearntMs
+	}
+	return 0
+}
+
+func (x *KnownAccessHead) GetHistory() uint64 {
+	if x != nil {
+		return x.History
+	}
+	return 0
+}
+
 var File_unibus_v1_signed_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_signed_proto_rawDesc = "" +
@@ -1842,7 +1961,15 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"actor_user\x18\x04 \x01(\tR\tactorUser\x12!\n" +
 	"\factor_device\x18\x05 \x01(\fR\vactorDevice\x12\x1d\n" +
 	"\n" +
-	"created_ms\x18\x06 \x01(\x04R\tcreatedMs*q\n" +
+	"created_ms\x18\x06 \x01(\x04R\tcreatedMs\"8\n" +
+	"\n" +
+	"AccessHead\x12\x16\n" +
+	"\x06height\x18\x01 \x01(\x04R\x06height\x12\x12\n" +
+	"\x04hash\x18\x02 \x01(\fR\x04hash\"s\n" +
+	"\x0fKnownAccessHead\x12)\n" +
+	"\x04head\x18\x01 \x01(\v2\x15.unibus.v1.AccessHeadR\x04head\x12\x1b\n" +
+	"\tlearnt_ms\x18\x02 \x01(\x04R\blearntMs\x12\x18\n" +
+	"\ahistory\x18\x03 \x01(\x06R\ahistory*q\n" +
 	"\n" +
 	"DeviceKind\x12\x1b\n" +
 	"\x17DEVICE_KIND_UNSPECIFIED\x10\x00\x12\x17\n" +
@@ -1882,7 +2009,7 @@ func file_unibus_v1_signed_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_signed_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_unibus_v1_signed_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_unibus_v1_signed_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_unibus_v1_signed_proto_goTypes = []any{
 	(DeviceKind)(0),             // 0: unibus.v1.DeviceKind
 	(DeviceEnd)(0),              // 1: unibus.v1.DeviceEnd
@@ -1903,6 +2030,8 @@ var file_unibus_v1_signed_proto_goTypes = []any{
 	(*SessionCert)(nil),         // 16: unibus.v1.SessionCert
 	(*KeyBackup)(nil),           // 17: unibus.v1.KeyBackup
 	(*KeyChange)(nil),           // 18: unibus.v1.KeyChange
+	(*AccessHead)(nil),          // 19: unibus.v1.AccessHead
+	(*KnownAccessHead)(nil),     // 20: unibus.v1.KnownAccessHead
 }
 var file_unibus_v1_signed_proto_depIdxs = []int32{
 	4,  // 0: unibus.v1.Signed.signatures:type_name -> unibus.v1.Signature
@@ -1918,11 +2047,12 @@ var file_unibus_v1_signed_proto_depIdxs = []int32{
 	5,  // 10: unibus.v1.RoomInvitationProof.invitation:type_name -> unibus.v1.Signed
 	5,  // 11: unibus.v1.RoomInvitationProof.bundle:type_name -> unibus.v1.Signed
 	5,  // 12: unibus.v1.MessageSignature.bundle:type_name -> unibus.v1.Signed
-	13, // [13:13] is the sub-list for method output_type
-	13, // [13:13] is the sub-list for method input_type
-	13, // [13:13] is the sub-list for extension type_name
-	13, // [13:13] is the sub-list for extension extendee
-	0,  // [0:13] is the sub-list for field type_name
+	19, // 13: unibus.v1.KnownAccessHead.head:type_name -> unibus.v1.AccessHead
+	14, // [14:14] is the sub-list for method output_type
+	14, // [14:14] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_signed_proto_init() }
@@ -1938,7 +2068,7 @@ func file_unibus_v1_signed_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_signed_proto_rawDesc), len(file_unibus_v1_signed_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   15,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -466,7 +466,9 @@ type ClusterRoot struct {
 	// SHA-256 of its Ed25519 key (32 bytes).
 	Fingerprint []byte `protobuf:"bytes,2,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// The XOR of the marks of all ends under this root (see ListKeyEndsRequest); 0 if there are none.
-	KeyEnds       uint64 `protobuf:"fixed64,3,opt,name=key_ends,json=keyEnds,proto3" json:"key_ends,omitempty"`
+	KeyEnds uint64 `protobuf:"fixed64,3,opt,name=key_ends,json=keyEnds,proto3" json:"key_ends,omitempty"`
+	// The head of the access log; not set if the log has not begun. A client that is behind it reads on.
+	Access        *AccessHead `protobuf:"bytes,4,opt,name=access,proto3" json:"access,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -522,123 +524,11 @@ func (x *ClusterRoot) GetKeyEnds() uint64 {
 	return 0
 }
 
-// Stores a certificate.
-type PutCertificateRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes; a repeated id gets the same answer.
-	RequestId []byte `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The certificate, for an existing room, an invitation's key, or the current key of a user who has the stated rights.
-	Link *CertificateLink `protobuf:"bytes,2,opt,name=link,proto3" json:"link,omitempty"`
-	// For a new root in a cluster that has one: the fingerprint of that root, whose user can then be revoked.
-	ReplacedRoot []byte `protobuf:"bytes,3,opt,name=replaced_root,json=replacedRoot,proto3" json:"replaced_root,omitempty"`
-	// The ids of keys that are about to end (16 bytes each). The stored path avoids them.
-	EndingKeyIds [][]byte `protobuf:"bytes,4,rep,name=ending_key_ids,json=endingKeyIds,proto3" json:"ending_key_ids,omitempty"`
-	// The subject of the room, if the certificate is for a room and gives no rights.
-	Subject       string `protobuf:"bytes,5,opt,name=subject,proto3" json:"subject,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutCertificateRequest) Reset() {
-	*x = PutCertificateRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutCertificateRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutCertificateRequest) ProtoMessage() {}
-
-func (x *PutCertificateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[6]
+func (x *ClusterRoot) GetAccess() *AccessHead {
 	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutCertificateRequest.ProtoReflect.Descriptor instead.
-func (*PutCertificateRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *PutCertificateRequest) GetRequestId() []byte {
-	if x != nil {
-		return x.RequestId
+		return x.Access
 	}
 	return nil
-}
-
-func (x *PutCertificateRequest) GetLink() *CertificateLink {
-	if x != nil {
-		return x.Link
-	}
-	return nil
-}
-
-func (x *PutCertificateRequest) GetReplacedRoot() []byte {
-	if x != nil {
-		return x.ReplacedRoot
-	}
-	return nil
-}
-
-func (x *PutCertificateRequest) GetEndingKeyIds() [][]byte {
-	if x != nil {
-		return x.EndingKeyIds
-	}
-	return nil
-}
-
-func (x *PutCertificateRequest) GetSubject() string {
-	if x != nil {
-		return x.Subject
-	}
-	return ""
-}
-
-// The certificate is stored.
-type PutCertificateResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutCertificateResponse) Reset() {
-	*x = PutCertificateResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[7]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutCertificateResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutCertificateResponse) ProtoMessage() {}
-
-func (x *PutCertificateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[7]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutCertificateResponse.ProtoReflect.Descriptor instead.
-func (*PutCertificateResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{7}
 }
 
 // Requests the certificates of a key.
@@ -654,7 +544,7 @@ type GetCertificatesRequest struct {
 
 func (x *GetCertificatesRequest) Reset() {
 	*x = GetCertificatesRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[8]
+	mi := &file_unibus_v1_trust_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -666,7 +556,7 @@ func (x *GetCertificatesRequest) String() string {
 func (*GetCertificatesRequest) ProtoMessage() {}
 
 func (x *GetCertificatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[8]
+	mi := &file_unibus_v1_trust_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -679,7 +569,7 @@ func (x *GetCertificatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCertificatesRequest.ProtoReflect.Descriptor instead.
 func (*GetCertificatesRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{8}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetCertificatesRequest) GetRoot() []byte {
@@ -711,7 +601,7 @@ type GetCertificatesResponse struct {
 
 func (x *GetCertificatesResponse) Reset() {
 	*x = GetCertificatesResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[9]
+	mi := &file_unibus_v1_trust_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -723,7 +613,7 @@ func (x *GetCertificatesResponse) String() string {
 func (*GetCertificatesResponse) ProtoMessage() {}
 
 func (x *GetCertificatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[9]
+	mi := &file_unibus_v1_trust_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -736,7 +626,7 @@ func (x *GetCertificatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCertificatesResponse.ProtoReflect.Descriptor instead.
 func (*GetCertificatesResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{9}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetCertificatesResponse) GetPaths() []*CertificatePath {
@@ -773,7 +663,7 @@ type GetRoomCreationRequest struct {
 
 func (x *GetRoomCreationRequest) Reset() {
 	*x = GetRoomCreationRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[10]
+	mi := &file_unibus_v1_trust_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -785,7 +675,7 @@ func (x *GetRoomCreationRequest) String() string {
 func (*GetRoomCreationRequest) ProtoMessage() {}
 
 func (x *GetRoomCreationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[10]
+	mi := &file_unibus_v1_trust_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -798,7 +688,7 @@ func (x *GetRoomCreationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRoomCreationRequest.ProtoReflect.Descriptor instead.
 func (*GetRoomCreationRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetRoomCreationRequest) GetRoom() *RoomRef {
@@ -828,7 +718,7 @@ type GetRoomCreationResponse struct {
 
 func (x *GetRoomCreationResponse) Reset() {
 	*x = GetRoomCreationResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[11]
+	mi := &file_unibus_v1_trust_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -840,7 +730,7 @@ func (x *GetRoomCreationResponse) String() string {
 func (*GetRoomCreationResponse) ProtoMessage() {}
 
 func (x *GetRoomCreationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[11]
+	mi := &file_unibus_v1_trust_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -853,7 +743,7 @@ func (x *GetRoomCreationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRoomCreationResponse.ProtoReflect.Descriptor instead.
 func (*GetRoomCreationResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetRoomCreationResponse) GetCreation() *RosterEntry {
@@ -870,208 +760,6 @@ func (x *GetRoomCreationResponse) GetCreator() *GetCertificatesResponse {
 	return nil
 }
 
-// Requests a page of uncertified users.
-type ListUncertifiedRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// From the previous page; empty for the first.
-	PageToken     string `protobuf:"bytes,1,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListUncertifiedRequest) Reset() {
-	*x = ListUncertifiedRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[12]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListUncertifiedRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListUncertifiedRequest) ProtoMessage() {}
-
-func (x *ListUncertifiedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[12]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListUncertifiedRequest.ProtoReflect.Descriptor instead.
-func (*ListUncertifiedRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{12}
-}
-
-func (x *ListUncertifiedRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-// A page of uncertified users, which may be empty although more follow.
-type ListUncertifiedResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// For each user, the unsigned certificate that is missing. A person must confirm it before it is signed.
-	Missing []*UserCertificate `protobuf:"bytes,1,rep,name=missing,proto3" json:"missing,omitempty"`
-	// For the next page; empty after the last.
-	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// The users of this page who have lost a key, a device, a right or their access, for which no end is stored yet.
-	Unended       []string `protobuf:"bytes,3,rep,name=unended,proto3" json:"unended,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListUncertifiedResponse) Reset() {
-	*x = ListUncertifiedResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[13]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListUncertifiedResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListUncertifiedResponse) ProtoMessage() {}
-
-func (x *ListUncertifiedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[13]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListUncertifiedResponse.ProtoReflect.Descriptor instead.
-func (*ListUncertifiedResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{13}
-}
-
-func (x *ListUncertifiedResponse) GetMissing() []*UserCertificate {
-	if x != nil {
-		return x.Missing
-	}
-	return nil
-}
-
-func (x *ListUncertifiedResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-func (x *ListUncertifiedResponse) GetUnended() []string {
-	if x != nil {
-		return x.Unended
-	}
-	return nil
-}
-
-// Stores the end of a key.
-type PutKeyEndRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes; a repeated id gets the same answer.
-	RequestId []byte `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The end and its issuer. The nodes add the path.
-	Proof         *KeyEndProof `protobuf:"bytes,2,opt,name=proof,proto3" json:"proof,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutKeyEndRequest) Reset() {
-	*x = PutKeyEndRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutKeyEndRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutKeyEndRequest) ProtoMessage() {}
-
-func (x *PutKeyEndRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutKeyEndRequest.ProtoReflect.Descriptor instead.
-func (*PutKeyEndRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *PutKeyEndRequest) GetRequestId() []byte {
-	if x != nil {
-		return x.RequestId
-	}
-	return nil
-}
-
-func (x *PutKeyEndRequest) GetProof() *KeyEndProof {
-	if x != nil {
-		return x.Proof
-	}
-	return nil
-}
-
-// The end is stored.
-type PutKeyEndResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PutKeyEndResponse) Reset() {
-	*x = PutKeyEndResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PutKeyEndResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PutKeyEndResponse) ProtoMessage() {}
-
-func (x *PutKeyEndResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PutKeyEndResponse.ProtoReflect.Descriptor instead.
-func (*PutKeyEndResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{15}
-}
-
 // Requests a page of ends.
 type ListKeyEndsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1086,7 +774,7 @@ type ListKeyEndsRequest struct {
 
 func (x *ListKeyEndsRequest) Reset() {
 	*x = ListKeyEndsRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[16]
+	mi := &file_unibus_v1_trust_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1098,7 +786,7 @@ func (x *ListKeyEndsRequest) String() string {
 func (*ListKeyEndsRequest) ProtoMessage() {}
 
 func (x *ListKeyEndsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[16]
+	mi := &file_unibus_v1_trust_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1111,7 +799,7 @@ func (x *ListKeyEndsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyEndsRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyEndsRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListKeyEndsRequest) GetKnown() []uint64 {
@@ -1141,7 +829,7 @@ type ListKeyEndsResponse struct {
 
 func (x *ListKeyEndsResponse) Reset() {
 	*x = ListKeyEndsResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[17]
+	mi := &file_unibus_v1_trust_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1153,7 +841,7 @@ func (x *ListKeyEndsResponse) String() string {
 func (*ListKeyEndsResponse) ProtoMessage() {}
 
 func (x *ListKeyEndsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[17]
+	mi := &file_unibus_v1_trust_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1166,7 +854,7 @@ func (x *ListKeyEndsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyEndsResponse.ProtoReflect.Descriptor instead.
 func (*ListKeyEndsResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListKeyEndsResponse) GetEnds() []*KeyEndProof {
@@ -1177,180 +865,6 @@ func (x *ListKeyEndsResponse) GetEnds() []*KeyEndProof {
 }
 
 func (x *ListKeyEndsResponse) GetNextPageToken() string {
-	if x != nil {
-		return x.NextPageToken
-	}
-	return ""
-}
-
-// Requests a page of the things that depend on some keys.
-type ListKeyUsesRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The ids of the keys, as in KeyEnd.
-	KeyIds [][]byte `protobuf:"bytes,1,rep,name=key_ids,json=keyIds,proto3" json:"key_ids,omitempty"`
-	// From the previous page; empty for the first.
-	PageToken string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// True to list `subjects`, and false to list `certified`.
-	OfRooms       bool `protobuf:"varint,3,opt,name=of_rooms,json=ofRooms,proto3" json:"of_rooms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListKeyUsesRequest) Reset() {
-	*x = ListKeyUsesRequest{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListKeyUsesRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListKeyUsesRequest) ProtoMessage() {}
-
-func (x *ListKeyUsesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListKeyUsesRequest.ProtoReflect.Descriptor instead.
-func (*ListKeyUsesRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *ListKeyUsesRequest) GetKeyIds() [][]byte {
-	if x != nil {
-		return x.KeyIds
-	}
-	return nil
-}
-
-func (x *ListKeyUsesRequest) GetPageToken() string {
-	if x != nil {
-		return x.PageToken
-	}
-	return ""
-}
-
-func (x *ListKeyUsesRequest) GetOfRooms() bool {
-	if x != nil {
-		return x.OfRooms
-	}
-	return false
-}
-
-// The certificates of one key.
-type CertificatePaths struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// All its paths to the cluster's root.
-	Paths         []*CertificatePath `protobuf:"bytes,1,rep,name=paths,proto3" json:"paths,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *CertificatePaths) Reset() {
-	*x = CertificatePaths{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[19]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *CertificatePaths) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*CertificatePaths) ProtoMessage() {}
-
-func (x *CertificatePaths) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[19]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use CertificatePaths.ProtoReflect.Descriptor instead.
-func (*CertificatePaths) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{19}
-}
-
-func (x *CertificatePaths) GetPaths() []*CertificatePath {
-	if x != nil {
-		return x.Paths
-	}
-	return nil
-}
-
-// A page of the things that depend on some keys, which may be empty although more follow.
-type ListKeyUsesResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The certificates of each user, invitation or room that has a path through one of the keys.
-	Certified []*CertificatePaths `protobuf:"bytes,1,rep,name=certified,proto3" json:"certified,omitempty"`
-	// The subjects of the rooms that need a new certificate of their own if the keys end.
-	Subjects []string `protobuf:"bytes,2,rep,name=subjects,proto3" json:"subjects,omitempty"`
-	// For the next page; empty after the last.
-	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ListKeyUsesResponse) Reset() {
-	*x = ListKeyUsesResponse{}
-	mi := &file_unibus_v1_trust_proto_msgTypes[20]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ListKeyUsesResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ListKeyUsesResponse) ProtoMessage() {}
-
-func (x *ListKeyUsesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_trust_proto_msgTypes[20]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ListKeyUsesResponse.ProtoReflect.Descriptor instead.
-func (*ListKeyUsesResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_trust_proto_rawDescGZIP(), []int{20}
-}
-
-func (x *ListKeyUsesResponse) GetCertified() []*CertificatePaths {
-	if x != nil {
-		return x.Certified
-	}
-	return nil
-}
-
-func (x *ListKeyUsesResponse) GetSubjects() []string {
-	if x != nil {
-		return x.Subjects
-	}
-	return nil
-}
-
-func (x *ListKeyUsesResponse) GetNextPageToken() string {
 	if x != nil {
 		return x.NextPageToken
 	}
@@ -1391,19 +905,12 @@ const file_unibus_v1_trust_proto_rawDesc = "" +
 	"\vKeyEndProof\x12#\n" +
 	"\x03end\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\x03end\x12-\n" +
 	"\x06issuer\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x06issuer\x12.\n" +
-	"\x04path\x18\x03 \x01(\v2\x1a.unibus.v1.CertificatePathR\x04path\"^\n" +
+	"\x04path\x18\x03 \x01(\v2\x1a.unibus.v1.CertificatePathR\x04path\"\x8d\x01\n" +
 	"\vClusterRoot\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12 \n" +
 	"\vfingerprint\x18\x02 \x01(\fR\vfingerprint\x12\x19\n" +
-	"\bkey_ends\x18\x03 \x01(\x06R\akeyEnds\"\xcb\x01\n" +
-	"\x15PutCertificateRequest\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x01 \x01(\fR\trequestId\x12.\n" +
-	"\x04link\x18\x02 \x01(\v2\x1a.unibus.v1.CertificateLinkR\x04link\x12#\n" +
-	"\rreplaced_root\x18\x03 \x01(\fR\freplacedRoot\x12$\n" +
-	"\x0eending_key_ids\x18\x04 \x03(\fR\fendingKeyIds\x12\x18\n" +
-	"\asubject\x18\x05 \x01(\tR\asubject\"\x18\n" +
-	"\x16PutCertificateResponse\"U\n" +
+	"\bkey_ends\x18\x03 \x01(\x06R\akeyEnds\x12-\n" +
+	"\x06access\x18\x04 \x01(\v2\x15.unibus.v1.AccessHeadR\x06access\"U\n" +
 	"\x16GetCertificatesRequest\x12\x12\n" +
 	"\x04root\x18\x01 \x01(\fR\x04root\x12'\n" +
 	"\x0fkey_fingerprint\x18\x02 \x01(\fR\x0ekeyFingerprint\"\xa1\x01\n" +
@@ -1416,50 +923,23 @@ const file_unibus_v1_trust_proto_rawDesc = "" +
 	"\x04root\x18\x02 \x01(\fR\x04root\"\x8b\x01\n" +
 	"\x17GetRoomCreationResponse\x122\n" +
 	"\bcreation\x18\x01 \x01(\v2\x16.unibus.v1.RosterEntryR\bcreation\x12<\n" +
-	"\acreator\x18\x02 \x01(\v2\".unibus.v1.GetCertificatesResponseR\acreator\"7\n" +
-	"\x16ListUncertifiedRequest\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x01 \x01(\tR\tpageToken\"\x91\x01\n" +
-	"\x17ListUncertifiedResponse\x124\n" +
-	"\amissing\x18\x01 \x03(\v2\x1a.unibus.v1.UserCertificateR\amissing\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x18\n" +
-	"\aunended\x18\x03 \x03(\tR\aunended\"_\n" +
-	"\x10PutKeyEndRequest\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x01 \x01(\fR\trequestId\x12,\n" +
-	"\x05proof\x18\x02 \x01(\v2\x16.unibus.v1.KeyEndProofR\x05proof\"\x13\n" +
-	"\x11PutKeyEndResponse\"I\n" +
+	"\acreator\x18\x02 \x01(\v2\".unibus.v1.GetCertificatesResponseR\acreator\"I\n" +
 	"\x12ListKeyEndsRequest\x12\x14\n" +
 	"\x05known\x18\x01 \x03(\x06R\x05known\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"i\n" +
 	"\x13ListKeyEndsResponse\x12*\n" +
 	"\x04ends\x18\x01 \x03(\v2\x16.unibus.v1.KeyEndProofR\x04ends\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"g\n" +
-	"\x12ListKeyUsesRequest\x12\x17\n" +
-	"\akey_ids\x18\x01 \x03(\fR\x06keyIds\x12\x1d\n" +
-	"\n" +
-	"page_token\x18\x02 \x01(\tR\tpageToken\x12\x19\n" +
-	"\bof_rooms\x18\x03 \x01(\bR\aofRooms\"D\n" +
-	"\x10CertificatePaths\x120\n" +
-	"\x05paths\x18\x01 \x03(\v2\x1a.unibus.v1.CertificatePathR\x05paths\"\x94\x01\n" +
-	"\x13ListKeyUsesResponse\x129\n" +
-	"\tcertified\x18\x01 \x03(\v2\x1b.unibus.v1.CertificatePathsR\tcertified\x12\x1a\n" +
-	"\bsubjects\x18\x02 \x03(\tR\bsubjects\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken*\x88\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\x88\x01\n" +
 	"\fKeyEndExtent\x12\x1e\n" +
 	"\x1aKEY_END_EXTENT_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bKEY_END_EXTENT_CERTIFICATES\x10\x01\x12\x19\n" +
 	"\x15KEY_END_EXTENT_ACCESS\x10\x02\x12\x1c\n" +
-	"\x18KEY_END_EXTENT_PERMANENT\x10\x032\xd7\x04\n" +
-	"\fTrustService\x12U\n" +
-	"\x0ePutCertificate\x12 .unibus.v1.PutCertificateRequest\x1a!.unibus.v1.PutCertificateResponse\x12X\n" +
+	"\x18KEY_END_EXTENT_PERMANENT\x10\x032\x90\x02\n" +
+	"\fTrustService\x12X\n" +
 	"\x0fGetCertificates\x12!.unibus.v1.GetCertificatesRequest\x1a\".unibus.v1.GetCertificatesResponse\x12X\n" +
-	"\x0fGetRoomCreation\x12!.unibus.v1.GetRoomCreationRequest\x1a\".unibus.v1.GetRoomCreationResponse\x12X\n" +
-	"\x0fListUncertified\x12!.unibus.v1.ListUncertifiedRequest\x1a\".unibus.v1.ListUncertifiedResponse\x12F\n" +
-	"\tPutKeyEnd\x12\x1b.unibus.v1.PutKeyEndRequest\x1a\x1c.unibus.v1.PutKeyEndResponse\x12L\n" +
-	"\vListKeyEnds\x12\x1d.unibus.v1.ListKeyEndsRequest\x1a\x1e.unibus.v1.ListKeyEndsResponse\x12L\n" +
-	"\vListKeyUses\x12\x1d.unibus.v1.ListKeyUsesRequest\x1a\x1e.unibus.v1.ListKeyUsesResponseB-\n" +
+	"\x0fGetRoomCreation\x12!.unibus.v1.GetRoomCreationRequest\x1a\".unibus.v1.GetRoomCreationResponse\x12L\n" +
+	"\vListKeyEnds\x12\x1d.unibus.v1.ListKeyEndsRequest\x1a\x1e.unibus.v1.ListKeyEndsResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -1475,7 +955,7 @@ func file_unibus_v1_trust_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_trust_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_unibus_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_unibus_v1_trust_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_unibus_v1_trust_proto_goTypes = []any{
 	(KeyEndExtent)(0),               // 0: unibus.v1.KeyEndExtent
 	(*UserCertificate)(nil),         // 1: unibus.v1.UserCertificate
@@ -1484,67 +964,47 @@ var file_unibus_v1_trust_proto_goTypes = []any{
 	(*KeyEnd)(nil),                  // 4: unibus.v1.KeyEnd
 	(*KeyEndProof)(nil),             // 5: unibus.v1.KeyEndProof
 	(*ClusterRoot)(nil),             // 6: unibus.v1.ClusterRoot
-	(*PutCertificateRequest)(nil),   // 7: unibus.v1.PutCertificateRequest
-	(*PutCertificateResponse)(nil),  // 8: unibus.v1.PutCertificateResponse
-	(*GetCertificatesRequest)(nil),  // 9: unibus.v1.GetCertificatesRequest
-	(*GetCertificatesResponse)(nil), // 10: unibus.v1.GetCertificatesResponse
-	(*GetRoomCreationRequest)(nil),  // 11: unibus.v1.GetRoomCreationRequest
-	(*GetRoomCreationResponse)(nil), // 12: unibus.v1.GetRoomCreationResponse
-	(*ListUncertifiedRequest)(nil),  // 13: unibus.v1.ListUncertifiedRequest
-	(*ListUncertifiedResponse)(nil), // 14: unibus.v1.ListUncertifiedResponse
-	(*PutKeyEndRequest)(nil),        // 15: unibus.v1.PutKeyEndRequest
-	(*PutKeyEndResponse)(nil),       // 16: unibus.v1.PutKeyEndResponse
-	(*ListKeyEndsRequest)(nil),      // 17: unibus.v1.ListKeyEndsRequest
-	(*ListKeyEndsResponse)(nil),     // 18: unibus.v1.ListKeyEndsResponse
-	(*ListKeyUsesRequest)(nil),      // 19: unibus.v1.ListKeyUsesRequest
-	(*CertificatePaths)(nil),        // 20: unibus.v1.CertificatePaths
-	(*ListKeyUsesResponse)(nil),     // 21: unibus.v1.ListKeyUsesResponse
-	(*Signed)(nil),                  // 22: unibus.v1.Signed
-	(*ActorProof)(nil),              // 23: unibus.v1.ActorProof
-	(*RoomRef)(nil),                 // 24: unibus.v1.RoomRef
-	(*RosterEntry)(nil),             // 25: unibus.v1.RosterEntry
+	(*GetCertificatesRequest)(nil),  // 7: unibus.v1.GetCertificatesRequest
+	(*GetCertificatesResponse)(nil), // 8: unibus.v1.GetCertificatesResponse
+	(*GetRoomCreationRequest)(nil),  // 9: unibus.v1.GetRoomCreationRequest
+	(*GetRoomCreationResponse)(nil), // 10: unibus.v1.GetRoomCreationResponse
+	(*ListKeyEndsRequest)(nil),      // 11: unibus.v1.ListKeyEndsRequest
+	(*ListKeyEndsResponse)(nil),     // 12: unibus.v1.ListKeyEndsResponse
+	(*Signed)(nil),                  // 13: unibus.v1.Signed
+	(*ActorProof)(nil),              // 14: unibus.v1.ActorProof
+	(*AccessHead)(nil),              // 15: unibus.v1.AccessHead
+	(*RoomRef)(nil),                 // 16: unibus.v1.RoomRef
+	(*RosterEntry)(nil),             // 17: unibus.v1.RosterEntry
 }
 var file_unibus_v1_trust_proto_depIdxs = []int32{
-	22, // 0: unibus.v1.CertificateLink.certificate:type_name -> unibus.v1.Signed
-	23, // 1: unibus.v1.CertificateLink.issuer:type_name -> unibus.v1.ActorProof
+	13, // 0: unibus.v1.CertificateLink.certificate:type_name -> unibus.v1.Signed
+	14, // 1: unibus.v1.CertificateLink.issuer:type_name -> unibus.v1.ActorProof
 	2,  // 2: unibus.v1.CertificatePath.links:type_name -> unibus.v1.CertificateLink
-	22, // 3: unibus.v1.CertificatePath.acceptance:type_name -> unibus.v1.Signed
+	13, // 3: unibus.v1.CertificatePath.acceptance:type_name -> unibus.v1.Signed
 	0,  // 4: unibus.v1.KeyEnd.extent:type_name -> unibus.v1.KeyEndExtent
 	1,  // 5: unibus.v1.KeyEnd.kept:type_name -> unibus.v1.UserCertificate
-	22, // 6: unibus.v1.KeyEndProof.end:type_name -> unibus.v1.Signed
-	23, // 7: unibus.v1.KeyEndProof.issuer:type_name -> unibus.v1.ActorProof
+	13, // 6: unibus.v1.KeyEndProof.end:type_name -> unibus.v1.Signed
+	14, // 7: unibus.v1.KeyEndProof.issuer:type_name -> unibus.v1.ActorProof
 	3,  // 8: unibus.v1.KeyEndProof.path:type_name -> unibus.v1.CertificatePath
-	2,  // 9: unibus.v1.PutCertificateRequest.link:type_name -> unibus.v1.CertificateLink
+	15, // 9: unibus.v1.ClusterRoot.access:type_name -> unibus.v1.AccessHead
 	3,  // 10: unibus.v1.GetCertificatesResponse.paths:type_name -> unibus.v1.CertificatePath
 	6,  // 11: unibus.v1.GetCertificatesResponse.root:type_name -> unibus.v1.ClusterRoot
 	5,  // 12: unibus.v1.GetCertificatesResponse.end:type_name -> unibus.v1.KeyEndProof
-	24, // 13: unibus.v1.GetRoomCreationRequest.room:type_name -> unibus.v1.RoomRef
-	25, // 14: unibus.v1.GetRoomCreationResponse.creation:type_name -> unibus.v1.RosterEntry
-	10, // 15: unibus.v1.GetRoomCreationResponse.creator:type_name -> unibus.v1.GetCertificatesResponse
-	1,  // 16: unibus.v1.ListUncertifiedResponse.missing:type_name -> unibus.v1.UserCertificate
-	5,  // 17: unibus.v1.PutKeyEndRequest.proof:type_name -> unibus.v1.KeyEndProof
-	5,  // 18: unibus.v1.ListKeyEndsResponse.ends:type_name -> unibus.v1.KeyEndProof
-	3,  // 19: unibus.v1.CertificatePaths.paths:type_name -> unibus.v1.CertificatePath
-	20, // 20: unibus.v1.ListKeyUsesResponse.certified:type_name -> unibus.v1.CertificatePaths
-	7,  // 21: unibus.v1.TrustService.PutCertificate:input_type -> unibus.v1.PutCertificateRequest
-	9,  // 22: unibus.v1.TrustService.GetCertificates:input_type -> unibus.v1.GetCertificatesRequest
-	11, // 23: unibus.v1.TrustService.GetRoomCreation:input_type -> unibus.v1.GetRoomCreationRequest
-	13, // 24: unibus.v1.TrustService.ListUncertified:input_type -> unibus.v1.ListUncertifiedRequest
-	15, // 25: unibus.v1.TrustService.PutKeyEnd:input_type -> unibus.v1.PutKeyEndRequest
-	17, // 26: unibus.v1.TrustService.ListKeyEnds:input_type -> unibus.v1.ListKeyEndsRequest
-	19, // 27: unibus.v1.TrustService.ListKeyUses:input_type -> unibus.v1.ListKeyUsesRequest
-	8,  // 28: unibus.v1.TrustService.PutCertificate:output_type -> unibus.v1.PutCertificateResponse
-	10, // 29: unibus.v1.TrustService.GetCertificates:output_type -> unibus.v1.GetCertificatesResponse
-	12, // 30: unibus.v1.TrustService.GetRoomCreation:output_type -> unibus.v1.GetRoomCreationResponse
-	14, // 31: unibus.v1.TrustService.ListUncertified:output_type -> unibus.v1.ListUncertifiedResponse
-	16, // 32: unibus.v1.TrustService.PutKeyEnd:output_type -> unibus.v1.PutKeyEndResponse
-	18, // 33: unibus.v1.TrustService.ListKeyEnds:output_type -> unibus.v1.ListKeyEndsResponse
-	21, // 34: unibus.v1.TrustService.ListKeyUses:output_type -> unibus.v1.ListKeyUsesResponse
-	28, // [28:35] is the sub-list for method output_type
-	21, // [21:28] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	16, // 13: unibus.v1.GetRoomCreationRequest.room:type_name -> unibus.v1.RoomRef
+	17, // 14: unibus.v1.GetRoomCreationResponse.creation:type_name -> unibus.v1.RosterEntry
+	8,  // 15: unibus.v1.GetRoomCreationResponse.creator:type_name -> unibus.v1.GetCertificatesResponse
+	5,  // 16: unibus.v1.ListKeyEndsResponse.ends:type_name -> unibus.v1.KeyEndProof
+	7,  // 17: unibus.v1.TrustService.GetCertificates:input_type -> unibus.v1.GetCertificatesRequest
+	9,  // 18: unibus.v1.TrustService.GetRoomCreation:input_type -> unibus.v1.GetRoomCreationRequest
+	11, // 19: unibus.v1.TrustService.ListKeyEnds:input_type -> unibus.v1.ListKeyEndsRequest
+	8,  // 20: unibus.v1.TrustService.GetCertificates:output_type -> unibus.v1.GetCertificatesResponse
+	10, // 21: unibus.v1.TrustService.GetRoomCreation:output_type -> unibus.v1.GetRoomCreationResponse
+	12, // 22: unibus.v1.TrustService.ListKeyEnds:output_type -> unibus.v1.ListKeyEndsResponse
+	20, // [20:23] is the sub-list for method output_type
+	17, // [17:20] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_trust_proto_init() }
@@ -1560,7 +1020,7 @@ func file_unibus_v1_trust_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_trust_proto_rawDesc), len(file_unibus_v1_trust_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

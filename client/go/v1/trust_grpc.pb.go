@@ -19,40 +19,25 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	TrustService_PutCertificate_FullMethodName  = "/unibus.v1.TrustService/PutCertificate"
 	TrustService_GetCertificates_FullMethodName = "/unibus.v1.TrustService/GetCertificates"
 	TrustService_GetRoomCreation_FullMethodName = "/unibus.v1.TrustService/GetRoomCreation"
-	TrustService_ListUncertified_FullMethodName = "/unibus.v1.TrustService/ListUncertified"
-	TrustService_PutKeyEnd_FullMethodName       = "/unibus.v1.TrustService/PutKeyEnd"
 	TrustService_ListKeyEnds_FullMethodName     = "/unibus.v1.TrustService/ListKeyEnds"
-	TrustService_ListKeyUses_FullMethodName     = "/unibus.v1.TrustService/ListKeyUses"
 )
 
 // TrustServiceClient is the client API for TrustService service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-// Nodes store certificates, but cannot make them.
+// The creations of rooms, and the certificates and key ends of versions 0.3 and 0.4. The access log has replaced those
+// (see AccessService). They no longer change, and the first entry of the log is made from them.
 type TrustServiceClient interface {
-	// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
-	// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
-	// Storing a certificate that says nothing new changes nothing.
-	PutCertificate(ctx context.Context, in *PutCertificateRequest, opts ...grpc.CallOption) (*PutCertificateResponse, error)
 	// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
 	GetCertificates(ctx context.Context, in *GetCertificatesRequest, opts ...grpc.CallOption) (*GetCertificatesResponse, error)
 	// Returns the signed creation of a room and its certificates, to a user who may see the room or publish to it, and to
 	// admins of the cluster. It also works in a cluster without a root.
 	GetRoomCreation(ctx context.Context, in *GetRoomCreationRequest, opts ...grpc.CallOption) (*GetRoomCreationResponse, error)
-	// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
-	ListUncertified(ctx context.Context, in *ListUncertifiedRequest, opts ...grpc.CallOption) (*ListUncertifiedResponse, error)
-	// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-	// without that key. An end that is no later than the stored one changes nothing.
-	PutKeyEnd(ctx context.Context, in *PutKeyEndRequest, opts ...grpc.CallOption) (*PutKeyEndResponse, error)
 	// Returns the ends under the cluster's root that the caller does not know yet, to any user.
 	ListKeyEnds(ctx context.Context, in *ListKeyEndsRequest, opts ...grpc.CallOption) (*ListKeyEndsResponse, error)
-	// Returns the certificates and rooms that depend on some keys. Admins only.
-	ListKeyUses(ctx context.Context, in *ListKeyUsesRequest, opts ...grpc.CallOption) (*ListKeyUsesResponse, error)
 }
 
 type trustServiceClient struct {
@@ -61,16 +46,6 @@ type trustServiceClient struct {
 
 func NewTrustServiceClient(cc grpc.ClientConnInterface) TrustServiceClient {
 	return &trustServiceClient{cc}
-}
-
-func (c *trustServiceClient) PutCertificate(ctx context.Context, in *PutCertificateRequest, opts ...grpc.CallOption) (*PutCertificateResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PutCertificateResponse)
-	err := c.cc.Invoke(ctx, TrustService_PutCertificate_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
 }
 
 func (c *trustServiceClient) GetCertificates(ctx context.Context, in *GetCertificatesRequest, opts ...grpc.CallOption) (*GetCertificatesResponse, error) {
@@ -93,26 +68,6 @@ func (c *trustServiceClient) GetRoomCreation(ctx context.Context, in *GetRoomCre
 	return out, nil
 }
 
-func (c *trustServiceClient) ListUncertified(ctx context.Context, in *ListUncertifiedRequest, opts ...grpc.CallOption) (*ListUncertifiedResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ListUncertifiedResponse)
-	err := c.cc.Invoke(ctx, TrustService_ListUncertified_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
-func (c *trustServiceClient) PutKeyEnd(ctx context.Context, in *PutKeyEndRequest, opts ...grpc.CallOption) (*PutKeyEndResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PutKeyEndResponse)
-	err := c.cc.Invoke(ctx, TrustService_PutKeyEnd_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *trustServiceClient) ListKeyEnds(ctx context.Context, in *ListKeyEndsRequest, opts ...grpc.CallOption) (*ListKeyEndsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListKeyEndsResponse)
@@ -123,41 +78,20 @@ func (c *trustServiceClient) ListKeyEnds(ctx context.Context, in *ListKeyEndsReq
 	return out, nil
 }
 
-func (c *trustServiceClient) ListKeyUses(ctx context.Context, in *ListKeyUsesRequest, opts ...grpc.CallOption) (*ListKeyUsesResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(ListKeyUsesResponse)
-	err := c.cc.Invoke(ctx, TrustService_ListKeyUses_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // TrustServiceServer is the server API for TrustService service.
 // All implementations must embed UnimplementedTrustServiceServer
 // for forward compatibility.
 //
-// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-// Nodes store certificates, but cannot make them.
+// The creations of rooms, and the certificates and key ends of versions 0.3 and 0.4. The access log has replaced those
+// (see AccessService). They no longer change, and the first entry of the log is made from them.
 type TrustServiceServer interface {
-	// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
-	// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
-	// Storing a certificate that says nothing new changes nothing.
-	PutCertificate(context.Context, *PutCertificateRequest) (*PutCertificateResponse, error)
 	// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
 	GetCertificates(context.Context, *GetCertificatesRequest) (*GetCertificatesResponse, error)
 	// Returns the signed creation of a room and its certificates, to a user who may see the room or publish to it, and to
 	// admins of the cluster. It also works in a cluster without a root.
 	GetRoomCreation(context.Context, *GetRoomCreationRequest) (*GetRoomCreationResponse, error)
-	// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
-	ListUncertified(context.Context, *ListUncertifiedRequest) (*ListUncertifiedResponse, error)
-	// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-	// without that key. An end that is no later than the stored one changes nothing.
-	PutKeyEnd(context.Context, *PutKeyEndRequest) (*PutKeyEndResponse, error)
 	// Returns the ends under the cluster's root that the caller does not know yet, to any user.
 	ListKeyEnds(context.Context, *ListKeyEndsRequest) (*ListKeyEndsResponse, error)
-	// Returns the certificates and rooms that depend on some keys. Admins only.
-	ListKeyUses(context.Context, *ListKeyUsesRequest) (*ListKeyUsesResponse, error)
 	mustEmbedUnimplementedTrustServiceServer()
 }
 
@@ -168,26 +102,14 @@ type TrustServiceServer interface {
 // pointer dereference when methods are called.
 type UnimplementedTrustServiceServer struct{}
 
-func (UnimplementedTrustServiceServer) PutCertificate(context.Context, *PutCertificateRequest) (*PutCertificateResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PutCertificate not implemented")
-}
 func (UnimplementedTrustServiceServer) GetCertificates(context.Context, *GetCertificatesRequest) (*GetCertificatesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetCertificates not implemented")
 }
 func (UnimplementedTrustServiceServer) GetRoomCreation(context.Context, *GetRoomCreationRequest) (*GetRoomCreationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRoomCreation not implemented")
 }
-func (UnimplementedTrustServiceServer) ListUncertified(context.Context, *ListUncertifiedRequest) (*ListUncertifiedResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ListUncertified not implemented")
-}
-func (UnimplementedTrustServiceServer) PutKeyEnd(context.Context, *PutKeyEndRequest) (*PutKeyEndResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PutKeyEnd not implemented")
-}
 func (UnimplementedTrustServiceServer) ListKeyEnds(context.Context, *ListKeyEndsRequest) (*ListKeyEndsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListKeyEnds not implemented")
-}
-func (UnimplementedTrustServiceServer) ListKeyUses(context.Context, *ListKeyUsesRequest) (*ListKeyUsesResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method ListKeyUses not implemented")
 }
 func (UnimplementedTrustServiceServer) mustEmbedUnimplementedTrustServiceServer() {}
 func (UnimplementedTrustServiceServer) testEmbeddedByValue()                      {}
@@ -208,24 +130,6 @@ func RegisterTrustServiceServer(s grpc.ServiceRegistrar, srv TrustServiceServer)
 		t.testEmbeddedByValue()
 	}
 	s.RegisterService(&TrustService_ServiceDesc, srv)
-}
-
-func _TrustService_PutCertificate_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PutCertificateRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TrustServiceServer).PutCertificate(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TrustService_PutCertificate_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TrustServiceServer).PutCertificate(ctx, req.(*PutCertificateRequest))
-	}
-	return interceptor(ctx, in, info, handler)
 }
 
 func _TrustService_GetCertificates_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
@@ -264,42 +168,6 @@ func _TrustService_GetRoomCreation_Handler(srv interface{}, ctx context.Context,
 	return interceptor(ctx, in, info, handler)
 }
 
-func _TrustService_ListUncertified_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ListUncertifiedRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TrustServiceServer).ListUncertified(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TrustService_ListUncertified_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TrustServiceServer).ListUncertified(ctx, req.(*ListUncertifiedRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
-func _TrustService_PutKeyEnd_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PutKeyEndRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TrustServiceServer).PutKeyEnd(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TrustService_PutKeyEnd_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TrustServiceServer).PutKeyEnd(ctx, req.(*PutKeyEndRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _TrustService_ListKeyEnds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListKeyEndsRequest)
 	if err := dec(in); err != nil {
@@ -318,24 +186,6 @@ func _TrustService_ListKeyEnds_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
-func _TrustService_ListKeyUses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(ListKeyUsesRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(TrustServiceServer).ListKeyUses(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: TrustService_ListKeyUses_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(TrustServiceServer).ListKeyUses(ctx, req.(*ListKeyUsesRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // TrustService_ServiceDesc is the grpc.ServiceDesc for TrustService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -343,10 +193,6 @@ var TrustService_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "unibus.v1.TrustService",
 	HandlerType: (*TrustServiceServer)(nil),
 	Methods: []grpc.MethodDesc{
-		{
-			MethodName: "PutCertificate",
-			Handler:    _TrustService_PutCertificate_Handler,
-		},
 		{
 			MethodName: "GetCertificates",
 			Handler:    _TrustService_GetCertificates_Handler,
@@ -356,20 +202,8 @@ var TrustService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _TrustService_GetRoomCreation_Handler,
 		},
 		{
-			MethodName: "ListUncertified",
-			Handler:    _TrustService_ListUncertified_Handler,
-		},
-		{
-			MethodName: "PutKeyEnd",
-			Handler:    _TrustService_PutKeyEnd_Handler,
-		},
-		{
 			MethodName: "ListKeyEnds",
 			Handler:    _TrustService_ListKeyEnds_Handler,
-		},
-		{
-			MethodName: "ListKeyUses",
-			Handler:    _TrustService_ListKeyUses_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

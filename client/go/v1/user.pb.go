@@ -140,7 +140,7 @@ type User struct {
 	Status UserStatus `protobuf:"varint,4,opt,name=status,proto3,enum=unibus.v1.UserStatus" json:"status,omitempty"`
 	// Time at which the user was added, milliseconds since the Unix epoch, log time.
 	CreatedMs uint64 `protobuf:"varint,5,opt,name=created_ms,json=createdMs,proto3" json:"created_ms,omitempty"`
-	// The last change of the user's key; not set if it is the one that the user was added with.
+	// The last change of the user's key before the access log began, if that key is still the user's.
 	KeyChange     *KeyChangeProof `protobuf:"bytes,6,opt,name=key_change,json=keyChange,proto3" json:"key_change,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -969,116 +969,6 @@ func (x *ReinstateUserResponse) GetMissing() []string {
 	return nil
 }
 
-// Replaces a user's key.
-type RekeyUserRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// 16 random bytes; a repeated id gets the same answer.
-	RequestId []byte `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// The change, signed by the caller's device.
-	Change        *KeyChangeProof `protobuf:"bytes,2,opt,name=change,proto3" json:"change,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RekeyUserRequest) Reset() {
-	*x = RekeyUserRequest{}
-	mi := &file_unibus_v1_user_proto_msgTypes[14]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RekeyUserRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RekeyUserRequest) ProtoMessage() {}
-
-func (x *RekeyUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_user_proto_msgTypes[14]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RekeyUserRequest.ProtoReflect.Descriptor instead.
-func (*RekeyUserRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_user_proto_rawDescGZIP(), []int{14}
-}
-
-func (x *RekeyUserRequest) GetRequestId() []byte {
-	if x != nil {
-		return x.RequestId
-	}
-	return nil
-}
-
-func (x *RekeyUserRequest) GetChange() *KeyChangeProof {
-	if x != nil {
-		return x.Change
-	}
-	return nil
-}
-
-// The user after the change.
-type RekeyUserResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The user.
-	User *User `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	// Nodes, shards and rooms where the change does not hold yet, in words; empty if it holds everywhere.
-	Missing       []string `protobuf:"bytes,2,rep,name=missing,proto3" json:"missing,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *RekeyUserResponse) Reset() {
-	*x = RekeyUserResponse{}
-	mi := &file_unibus_v1_user_proto_msgTypes[15]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *RekeyUserResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*RekeyUserResponse) ProtoMessage() {}
-
-func (x *RekeyUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_user_proto_msgTypes[15]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use RekeyUserResponse.ProtoReflect.Descriptor instead.
-func (*RekeyUserResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_user_proto_rawDescGZIP(), []int{15}
-}
-
-func (x *RekeyUserResponse) GetUser() *User {
-	if x != nil {
-		return x.User
-	}
-	return nil
-}
-
-func (x *RekeyUserResponse) GetMissing() []string {
-	if x != nil {
-		return x.Missing
-	}
-	return nil
-}
-
 var File_unibus_v1_user_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_user_proto_rawDesc = "" +
@@ -1141,13 +1031,6 @@ const file_unibus_v1_user_proto_rawDesc = "" +
 	"\x06handle\x18\x02 \x01(\tR\x06handle\"V\n" +
 	"\x15ReinstateUserResponse\x12#\n" +
 	"\x04user\x18\x01 \x01(\v2\x0f.unibus.v1.UserR\x04user\x12\x18\n" +
-	"\amissing\x18\x02 \x03(\tR\amissing\"d\n" +
-	"\x10RekeyUserRequest\x12\x1d\n" +
-	"\n" +
-	"request_id\x18\x01 \x01(\fR\trequestId\x121\n" +
-	"\x06change\x18\x02 \x01(\v2\x19.unibus.v1.KeyChangeProofR\x06change\"R\n" +
-	"\x11RekeyUserResponse\x12#\n" +
-	"\x04user\x18\x01 \x01(\v2\x0f.unibus.v1.UserR\x04user\x12\x18\n" +
 	"\amissing\x18\x02 \x03(\tR\amissing*P\n" +
 	"\bUserRole\x12\x19\n" +
 	"\x15USER_ROLE_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -1157,7 +1040,7 @@ const file_unibus_v1_user_proto_rawDesc = "" +
 	"UserStatus\x12\x1b\n" +
 	"\x17USER_STATUS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12USER_STATUS_ACTIVE\x10\x01\x12\x17\n" +
-	"\x13USER_STATUS_REVOKED\x10\x022\x8e\x04\n" +
+	"\x13USER_STATUS_REVOKED\x10\x022\xc6\x03\n" +
 	"\vUserService\x12@\n" +
 	"\aAddUser\x12\x19.unibus.v1.AddUserRequest\x1a\x1a.unibus.v1.AddUserResponse\x12@\n" +
 	"\aGetUser\x12\x19.unibus.v1.GetUserRequest\x1a\x1a.unibus.v1.GetUserResponse\x12F\n" +
@@ -1165,8 +1048,7 @@ const file_unibus_v1_user_proto_rawDesc = "" +
 	"\vSetUserRole\x12\x1d.unibus.v1.SetUserRoleRequest\x1a\x1e.unibus.v1.SetUserRoleResponse\x12I\n" +
 	"\n" +
 	"RevokeUser\x12\x1c.unibus.v1.RevokeUserRequest\x1a\x1d.unibus.v1.RevokeUserResponse\x12R\n" +
-	"\rReinstateUser\x12\x1f.unibus.v1.ReinstateUserRequest\x1a .unibus.v1.ReinstateUserResponse\x12F\n" +
-	"\tRekeyUser\x12\x1b.unibus.v1.RekeyUserRequest\x1a\x1c.unibus.v1.RekeyUserResponseB-\n" +
+	"\rReinstateUser\x12\x1f.unibus.v1.ReinstateUserRequest\x1a .unibus.v1.ReinstateUserResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -1182,7 +1064,7 @@ func file_unibus_v1_user_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_user_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_user_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_unibus_v1_user_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_unibus_v1_user_proto_goTypes = []any{
 	(UserRole)(0),                 // 0: unibus.v1.UserRole
 	(UserStatus)(0),               // 1: unibus.v1.UserStatus
@@ -1200,20 +1082,18 @@ var file_unibus_v1_user_proto_goTypes = []any{
 	(*RevokeUserResponse)(nil),    // 13: unibus.v1.RevokeUserResponse
 	(*ReinstateUserRequest)(nil),  // 14: unibus.v1.ReinstateUserRequest
 	(*ReinstateUserResponse)(nil), // 15: unibus.v1.ReinstateUserResponse
-	(*RekeyUserRequest)(nil),      // 16: unibus.v1.RekeyUserRequest
-	(*RekeyUserResponse)(nil),     // 17: unibus.v1.RekeyUserResponse
-	(*Signed)(nil),                // 18: unibus.v1.Signed
-	(*ActorProof)(nil),            // 19: unibus.v1.ActorProof
+	(*Signed)(nil),                // 16: unibus.v1.Signed
+	(*ActorProof)(nil),            // 17: unibus.v1.ActorProof
 }
 var file_unibus_v1_user_proto_depIdxs = []int32{
 	0,  // 0: unibus.v1.User.role:type_name -> unibus.v1.UserRole
 	1,  // 1: unibus.v1.User.status:type_name -> unibus.v1.UserStatus
 	3,  // 2: unibus.v1.User.key_change:type_name -> unibus.v1.KeyChangeProof
-	18, // 3: unibus.v1.KeyChangeProof.change:type_name -> unibus.v1.Signed
-	19, // 4: unibus.v1.KeyChangeProof.actor:type_name -> unibus.v1.ActorProof
+	16, // 3: unibus.v1.KeyChangeProof.change:type_name -> unibus.v1.Signed
+	17, // 4: unibus.v1.KeyChangeProof.actor:type_name -> unibus.v1.ActorProof
 	0,  // 5: unibus.v1.AddUserRequest.role:type_name -> unibus.v1.UserRole
-	18, // 6: unibus.v1.AddUserRequest.device_list:type_name -> unibus.v1.Signed
-	18, // 7: unibus.v1.AddUserRequest.bundles:type_name -> unibus.v1.Signed
+	16, // 6: unibus.v1.AddUserRequest.device_list:type_name -> unibus.v1.Signed
+	16, // 7: unibus.v1.AddUserRequest.bundles:type_name -> unibus.v1.Signed
 	2,  // 8: unibus.v1.AddUserResponse.user:type_name -> unibus.v1.User
 	2,  // 9: unibus.v1.GetUserResponse.user:type_name -> unibus.v1.User
 	2,  // 10: unibus.v1.ListUsersResponse.users:type_name -> unibus.v1.User
@@ -1221,27 +1101,23 @@ var file_unibus_v1_user_proto_depIdxs = []int32{
 	2,  // 12: unibus.v1.SetUserRoleResponse.user:type_name -> unibus.v1.User
 	2,  // 13: unibus.v1.RevokeUserResponse.user:type_name -> unibus.v1.User
 	2,  // 14: unibus.v1.ReinstateUserResponse.user:type_name -> unibus.v1.User
-	3,  // 15: unibus.v1.RekeyUserRequest.change:type_name -> unibus.v1.KeyChangeProof
-	2,  // 16: unibus.v1.RekeyUserResponse.user:type_name -> unibus.v1.User
-	4,  // 17: unibus.v1.UserService.AddUser:input_type -> unibus.v1.AddUserRequest
-	6,  // 18: unibus.v1.UserService.GetUser:input_type -> unibus.v1.GetUserRequest
-	8,  // 19: unibus.v1.UserService.ListUsers:input_type -> unibus.v1.ListUsersRequest
-	10, // 20: unibus.v1.UserService.SetUserRole:input_type -> unibus.v1.SetUserRoleRequest
-	12, // 21: unibus.v1.UserService.RevokeUser:input_type -> unibus.v1.RevokeUserRequest
-	14, // 22: unibus.v1.UserService.ReinstateUser:input_type -> unibus.v1.ReinstateUserRequest
-	16, // 23: unibus.v1.UserService.RekeyUser:input_type -> unibus.v1.RekeyUserRequest
-	5,  // 24: unibus.v1.UserService.AddUser:output_type -> unibus.v1.AddUserResponse
-	7,  // 25: unibus.v1.UserService.GetUser:output_type -> unibus.v1.GetUserResponse
-	9,  // 26: unibus.v1.UserService.ListUsers:output_type -> unibus.v1.ListUsersResponse
-	11, // 27: unibus.v1.UserService.SetUserRole:output_type -> unibus.v1.SetUserRoleResponse
-	13, // 28: unibus.v1.UserService.RevokeUser:output_type -> unibus.v1.RevokeUserResponse
-	15, // 29: unibus.v1.UserService.ReinstateUser:output_type -> unibus.v1.ReinstateUserResponse
-	17, // 30: unibus.v1.UserService.RekeyUser:output_type -> unibus.v1.RekeyUserResponse
-	24, // [24:31] is the sub-list for method output_type
-	17, // [17:24] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	4,  // 15: unibus.v1.UserService.AddUser:input_type -> unibus.v1.AddUserRequest
+	6,  // 16: unibus.v1.UserService.GetUser:input_type -> unibus.v1.GetUserRequest
+	8,  // 17: unibus.v1.UserService.ListUsers:input_type -> unibus.v1.ListUsersRequest
+	10, // 18: unibus.v1.UserService.SetUserRole:input_type -> unibus.v1.SetUserRoleRequest
+	12, // 19: unibus.v1.UserService.RevokeUser:input_type -> unibus.v1.RevokeUserRequest
+	14, // 20: unibus.v1.UserService.ReinstateUser:input_type -> unibus.v1.ReinstateUserRequest
+	5,  // 21: unibus.v1.UserService.AddUser:output_type -> unibus.v1.AddUserResponse
+	7,  // 22: unibus.v1.UserService.GetUser:output_type -> unibus.v1.GetUserResponse
+	9,  // 23: unibus.v1.UserService.ListUsers:output_type -> unibus.v1.ListUsersResponse
+	11, // 24: unibus.v1.UserService.SetUserRole:output_type -> unibus.v1.SetUserRoleResponse
+	13, // 25: unibus.v1.UserService.RevokeUser:output_type -> unibus.v1.RevokeUserResponse
+	15, // 26: unibus.v1.UserService.ReinstateUser:output_type -> unibus.v1.ReinstateUserResponse
+	21, // [21:27] is the sub-list for method output_type
+	15, // [15:21] is the sub-list for method input_type
+	15, // [15:15] is the sub-list for extension type_name
+	15, // [15:15] is the sub-list for extension extendee
+	0,  // [0:15] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_user_proto_init() }
@@ -1257,7 +1133,7 @@ func file_unibus_v1_user_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_user_proto_rawDesc), len(file_unibus_v1_user_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   16,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,14 +25,15 @@ const (
 	UserService_SetUserRole_FullMethodName   = "/unibus.v1.UserService/SetUserRole"
 	UserService_RevokeUser_FullMethodName    = "/unibus.v1.UserService/RevokeUser"
 	UserService_ReinstateUser_FullMethodName = "/unibus.v1.UserService/ReinstateUser"
-	UserService_RekeyUser_FullMethodName     = "/unibus.v1.UserService/RekeyUser"
 )
 
 // UserServiceClient is the client API for UserService service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket.
+// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket. Once the access log
+// has begun, users change through AccessService, and the calls that change them here fail with VERSION_SKEW. Only the
+// local socket can still add an admin.
 type UserServiceClient interface {
 	// Adds a user. If the user exists, the current state is returned; another key under the same handle is refused
 	// (AlreadyExists): nothing is ever overwritten.
@@ -48,10 +49,6 @@ type UserServiceClient interface {
 	RevokeUser(ctx context.Context, in *RevokeUserRequest, opts ...grpc.CallOption) (*RevokeUserResponse, error)
 	// Gives a revoked user access again.
 	ReinstateUser(ctx context.Context, in *ReinstateUserRequest, opts ...grpc.CallOption) (*ReinstateUserResponse, error)
-	// Replaces a user's lost or stolen key. All devices of the old key lose access, also on open streams; the user
-	// signs in with the new one, even after a revocation. Returns once that holds everywhere, or names the places
-	// where it does not. Must be signed by an admin: the local socket has no key.
-	RekeyUser(ctx context.Context, in *RekeyUserRequest, opts ...grpc.CallOption) (*RekeyUserResponse, error)
 }
 
 type userServiceClient struct {
@@ -122,21 +119,13 @@ func (c *userServiceClient) ReinstateUser(ctx context.Context, in *ReinstateUser
 	return out, nil
 }
 
-func (c *userServiceClient) RekeyUser(ctx context.Context, in *RekeyUserRequest, opts ...grpc.CallOption) (*RekeyUserResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RekeyUserResponse)
-	err := c.cc.Invoke(ctx, UserService_RekeyUser_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 // UserServiceServer is the server API for UserService service.
 // All implementations must embed UnimplementedUserServiceServer
 // for forward compatibility.
 //
-// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket.
+// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket. Once the access log
+// has begun, users change through AccessService, and the calls that change them here fail with VERSION_SKEW. Only the
+// local socket can still add an admin.
 type UserServiceServer interface {
 	// Adds a user. If the user exists, the current state is returned; another key under the same handle is refused
 	// (AlreadyExists): nothing is ever overwritten.
@@ -152,10 +141,6 @@ type UserServiceServer interface {
 	RevokeUser(context.Context, *RevokeUserRequest) (*RevokeUserResponse, error)
 	// Gives a revoked user access again.
 	ReinstateUser(context.Context, *ReinstateUserRequest) (*ReinstateUserResponse, error)
-	// Replaces a user's lost or stolen key. All devices of the old key lose access, also on open streams; the user
-	// signs in with the new one, even after a revocation. Returns once that holds everywhere, or names the places
-	// where it does not. Must be signed by an admin: the local socket has no key.
-	RekeyUser(context.Context, *RekeyUserRequest) (*RekeyUserResponse, error)
 	mustEmbedUnimplementedUserServiceServer()
 }
 
@@ -183,9 +168,6 @@ func (UnimplementedUserServiceServer) RevokeUser(context.Context, *RevokeUserReq
 }
 func (UnimplementedUserServiceServer) ReinstateUser(context.Context, *ReinstateUserRequest) (*ReinstateUserResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReinstateUser not implemented")
-}
-func (UnimplementedUserServiceServer) RekeyUser(context.Context, *RekeyUserRequest) (*RekeyUserResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RekeyUser not implemented")
 }
 func (UnimplementedUserServiceServer) mustEmbedUnimplementedUserServiceServer() {}
 func (UnimplementedUserServiceServer) testEmbeddedByValue()                     {}
@@ -316,24 +298,6 @@ func _UserService_ReinstateUser_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
-func _UserService_RekeyUser_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RekeyUserRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(UserServiceServer).RekeyUser(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: UserService_RekeyUser_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(UserServiceServer).RekeyUser(ctx, req.(*RekeyUserRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 // UserService_ServiceDesc is the grpc.ServiceDesc for UserService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -364,10 +328,6 @@ var UserService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReinstateUser",
 			Handler:    _UserService_ReinstateUser_Handler,
-		},
-		{
-			MethodName: "RekeyUser",
-			Handler:    _UserService_RekeyUser_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -19,6 +19,7 @@ import (
 	"strings"
 	"unicode"
 
+	"unibus/internal/access"
 	"unibus/internal/fault"
 	"unibus/internal/signed"
 )
@@ -37,9 +38,11 @@ type Credentials struct {
 	Nodes       []string
 	// Trust is the text of the trust file, or nil if there is none.
 	Trust *string
-	// Root is the fingerprint of the key to which certificates must lead, or nil if the cluster's is to be adopted.
+	// Root is the fingerprint of the key to which the access log must lead, or nil if the cluster's is to be adopted.
 	Root *signed.Hash
-	// EndedKeys had ended when the bundle was written.
+	// Access is the head of the access log when the credentials were written, or the zero value.
+	Access access.KnownHead
+	// EndedKeys had ended when release 0.4.0 wrote the bundle.
 	EndedKeys signed.EndedKeys
 	// KeyStore is the directory for pins. It is empty if they stay in memory.
 	KeyStore string
@@ -181,9 +184,9 @@ func keyStore(usual string) string {
 	return ""
 }
 
-// assemble checks the parts of credentials. A missing trust text or root is read from its file beside identityPath.
+// assemble checks the parts of credentials. A missing trust text, head or root is read from its file beside identityPath.
 func assemble(content bundle, identityPath string) (*Credentials, error) {
-	found := &Credentials{KeyStore: keyStore(""), EndedKeys: content.EndedKeys}
+	found := &Credentials{KeyStore: keyStore(""), Access: content.Access, EndedKeys: content.EndedKeys}
 	var err error
 	if strings.Contains(content.Identity, sealedFormat) {
 		if content.Identity, err = unsealWithFile(content.Identity); err != nil {
@@ -217,6 +220,11 @@ func assemble(content bundle, identityPath string) (*Credentials, error) {
 	if found.Trust, err = orBeside(content.Trust, identityPath, ".trust"); err != nil {
 		return nil, err
 	}
+	if identityPath != "" && found.Access.Height == 0 {
+		if found.Access, err = readHead(identityPath + ".access"); err != nil {
+			return nil, err
+		}
+	}
 	root, err := orBeside(content.Root, identityPath, ".root")
 	if err != nil {
 		return nil, err
@@ -227,6 +235,18 @@ func assemble(content bundle, identityPath string) (*Credentials, error) {
 		}
 	}
 	return found, nil
+}
+
+// readHead returns the head of the access log in a file, or the zero value if the file does not exist.
+func readHead(path string) (head access.KnownHead, err error) {
+	text, err := readFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return head, nil
+	}
+	if err == nil && json.Unmarshal([]byte(text), &head) != nil {
+		err = fmt.Errorf("%s: found other text, expected a head of the access log; copy the file again, or delete it", path)
+	}
+	return head, err
 }
 
 // orBeside returns a given text, or else that of the file with this extension beside an identity, or else nil.

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/text/transform"
 	"google.golang.org/protobuf/proto"
 
+	"unibus/internal/access"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -66,6 +67,7 @@ type bundle struct {
 	Nodes    []string
 	Trust    string
 	Root     string
+	Access   access.KnownHead
 
 	EndedKeys signed.EndedKeys `json:"ended_keys"`
 }

@@ -11,6 +11,7 @@ import (
 	"maps"
 	"slices"
 
+	"unibus/internal/access"
 	"unibus/internal/fault"
 	"unibus/internal/names"
 	"unibus/internal/pinfile"
@@ -284,25 +285,30 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 	if isUnended, err := k.dropEnded(ctx, r, found); !isUnended {
 		return nil, err
 	}
-	change, err := k.changeTo(ctx, member.User, found.fingerprint)
+	k.journal.noteDevices(found, member.Devices)
 
-	switch {
-	case err != nil:
+	isRostersKey := found.fingerprint == r.current(user).fingerprint
+	log, err := k.accessAt(ctx, nil)
+	isNewKey := !isRostersKey || pin.known != hash{} && pin.known != found.fingerprint
+	if err == nil && isNewKey && !k.isCertified(log, user, found.fingerprint) {
+		// The key may have been replaced a moment ago.
+		log, err = k.currentAccess(ctx)
+	}
+	if err != nil {
 		return nil, err
-	case found.fingerprint == r.current(user).fingerprint:
-		isNewKey := pin.known != hash{} && pin.known != found.fingerprint && pin.met.Fingerprint != found.fingerprint
-		if change != nil && isNewKey {
-			if err := k.checkChange(ctx, change, member.User.KeyChange.Actor); err != nil {
-				return nil, err
-			}
-		}
+	}
+
+	isCertified := k.isCertified(log, user, found.fingerprint)
+	switch {
+	case isRostersKey:
 		var replaced *replacedKey
-		if change != nil {
-			signer := signed.Sum(member.User.KeyChange.Actor.UserKey)
-			replaced = &replacedKey{found.fingerprint, change.ActorUser, signer, change.CreatedMs}
+		if isCertified && k.supersedes(log, user, found.fingerprint, pin) {
+			replaced = replacementOf(log, user, found.fingerprint)
 		}
 		return found, k.meet(ctx, found, pin, replaced, r.history)
-	case change == nil:
+	case !isCertified && log.IsTakenOver():
+		return nil, lacking(log, "the key that the nodes report for "+user+" is not certified, so nothing was sent", "")
+	case !isCertified:
 		return nil, deviceLie(user, "a node reports a different key for this user than the room's admins signed")
 	case user == k.identity.Device.User:
 		err := fault.New(fault.Forbidden, "%s: your user key was replaced, but the room has the earlier one", r.subject)
@@ -312,36 +318,12 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 	return nil, nil
 }
 
-// keyChange returns the valid change that has led to a user's current key, or nil.
-func (k *Keys) keyChange(user *v1.User) *v1.KeyChange {
-	proof := user.GetKeyChange()
-	change := &v1.KeyChange{}
-	if signed.Peek(proof.GetChange(), change) != nil {
-		return nil
+// replacementOf describes the change that has given a user a key. The log lacks the changes from before it began.
+func replacementOf(log *access.Log, user string, key hash) *replacedKey {
+	if change := log.Replacement(user); change.Fingerprint == key {
+		return &replacedKey{key, change.By, change.ByFingerprint, change.AtMs}
 	}
-	_, err := k.cluster.ByDevice(proof.Change, change, proof.Actor, change.ActorUser, change.ActorDevice)
-	if err != nil || change.User != user.Handle || !bytes.Equal(change.UserKey, user.UserKey) {
-		return nil
-	}
-	return change
-}
-
-// changeTo returns the signed change that has given a user the key with this fingerprint, or nil.
-func (k *Keys) changeTo(ctx context.Context, user *v1.User, fingerprint hash) (*v1.KeyChange, error) {
-	change := k.keyChange(user)
-	if change == nil || signed.Sum(change.UserKey) != fingerprint || !signed.IsUsable(change.UserKey) {
-		return nil, nil
-	}
-	known, err := k.knownKey(change.ActorUser)
-	if err != nil || known == (hash{}) || known == signed.Sum(user.KeyChange.Actor.UserKey) {
-		return change, err
-	}
-	// The admin's own key may have been replaced since.
-	admin, err := v1.NewUserServiceClient(k.conn).GetUser(ctx, &v1.GetUserRequest{Handle: change.ActorUser})
-	if k.keyChange(admin.GetUser()).GetUser() != change.ActorUser {
-		return nil, err
-	}
-	return change, nil
+	return &replacedKey{Fingerprint: key, By: "an admin"}
 }
 
 // contradicts describes how the devices contradict a pinned key and list, or returns the empty string.

@@ -1,10 +1,12 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 
+	"unibus/internal/access"
 	"unibus/internal/fault"
 	"unibus/internal/names"
 	"unibus/internal/signed"
@@ -15,22 +17,11 @@ import (
 type creation struct {
 	*v1.RosterEvent
 	hash hash
-	// certificates belong to the room or else to its creator, and are not verified.
-	certificates *v1.GetCertificatesResponse
+	// access is the head of the access log that the node has reported with it.
+	access *v1.AccessHead
 }
 
 func (c *creation) creator() hash { return signed.HashOf(c.SubjectKeyFingerprint) }
-
-// certifiedHash returns the hash that the certificates must be for: the creation's if they name it, or else the creator's.
-func (c *creation) certifiedHash() hash {
-	if paths := c.certificates.GetPaths(); len(paths) > 0 && len(paths[0].GetLinks()) > 0 {
-		first := &v1.UserCertificate{}
-		if signed.Peek(paths[0].Links[0].GetCertificate(), first) == nil && signed.HashOf(first.KeyFingerprint) == c.hash {
-			return c.hash
-		}
-	}
-	return c.creator()
-}
 
 func roomLie(subject, what string) error {
 	return fault.New(fault.Corrupt, "%s: the room %s, so "+fault.PhraseNodeLies+"; nothing was sent", subject, what)
@@ -38,15 +29,7 @@ func roomLie(subject, what string) error {
 
 // fetchCreation verifies that a room was created under a subject. It takes one round trip.
 func (k *Keys) fetchCreation(ctx context.Context, subject, id string) (*creation, error) {
-	// Without a root, the creation still shows who has made a plaintext room.
-	root, err := k.FindRoot(ctx)
-	if err != nil {
-		return nil, err
-	}
 	request := &v1.GetRoomCreationRequest{Room: names.ByID(id)}
-	if root != nil {
-		request.Root = root[:]
-	}
 	answer, err := v1.NewTrustServiceClient(k.conn).GetRoomCreation(ctx, request)
 	entry := answer.GetCreation()
 	if err != nil {
@@ -57,14 +40,14 @@ func (k *Keys) fetchCreation(ctx context.Context, subject, id string) (*creation
 	if signed.Peek(entry.GetEvent(), e) != nil || e.Subject != subject || newRoster(k.cluster, id).apply(entry) != nil {
 		return nil, roomLie(subject, "has no signed creation with this subject")
 	}
-	return &creation{e, signed.Sum(entry.Event.Payload), answer.GetCreator()}, nil
+	return &creation{e, signed.Sum(entry.Event.Payload), answer.GetCreator().GetRoot().GetAccess()}, nil
 }
 
 func (k *Keys) isPerson() bool { return k.identity.Device.Kind == v1.DeviceKind_DEVICE_KIND_PERSON }
 
 // CheckCreator checks a room's creator against the root. A service or an agent needs a creator who is entitled to the
 // subject, and a person's device only a certified one. A subject that the trust file or a person's device pins is left
-// to that pin. Refusals are not remembered, so a new certificate takes effect at once.
+// to that pin. Refusals are not remembered, so a new right takes effect at once.
 func (k *Keys) CheckCreator(ctx context.Context, subject string, room *v1.Room) error {
 	root, err := k.rootFor(ctx, subject, room.GetPolicy())
 	if err != nil {
@@ -133,45 +116,31 @@ func (k *Keys) acceptCreation(ctx context.Context, subject, id string, check fun
 	return nil
 }
 
-// verdict is the standing of a room's creator, by the certificates and the ends that the device knows.
+// verdict is the standing of a room's creator, by the access log and the ends that the device remembers.
 type verdict struct {
-	created     *creation
-	certificate certificate
-	// hasEndedSigner says that a thief could have signed the creation, after the end of the key or the device.
-	hasEndedSigner bool
-	// isCertified says that the room is genuine.
-	isCertified bool
+	access.Standing
+	created *creation
+	log     *access.Log
 	// mayAdopt says that the creator is entitled to the subject, is this user, or is named by the trust file.
 	mayAdopt bool
 }
 
 func (k *Keys) judgeCreator(ctx context.Context, created *creation) (*verdict, error) {
-	creator := created.creator()
-	c, err := k.verifyCertificate(ctx, created.certifiedHash(), created.certificates)
-	if err != nil {
+	log, err := k.accessAt(ctx, created.access)
+	if err = cmp.Or(err, k.exchangeEnds()); err != nil {
 		return nil, err
 	}
 
-	ended := k.ended()
-	isCertified := c.User == created.ActorUser
-	hasOwnCertificate := isCertified && created.certifiedHash() == created.hash
-	hasEndedSigner := !hasOwnCertificate && ended[signed.IDOfDevice(creator, created.ActorDevice)].EndsAccess() ||
-		!isCertified && ended[signed.IDOf(creator)].EndsAccess()
-	// The certificate of a room keeps it its creator's own after a change of the user key.
-	isOwn := creator == k.ownKey() || hasOwnCertificate && created.ActorUser == k.identity.Device.User
-	isChosen := isOwn || k.trust.namesCreator(created.Subject, creator)
-	return &verdict{
-		created:        created,
-		certificate:    c,
-		hasEndedSigner: hasEndedSigner,
-		isCertified:    !hasEndedSigner && isCertified,
-		mayAdopt:       !hasEndedSigner && (isChosen || isCertified && c.MayCreate(created.Subject)),
-	}, nil
+	standing := log.Standing(created.RosterEvent, created.hash, k.ended())
+	// A listed room stays its creator's own after a change of the user key.
+	isOwn := created.creator() == k.ownKey() || standing.IsListed && created.ActorUser == k.identity.Device.User
+	isChosen := isOwn || k.trust.namesCreator(created.Subject, created.creator())
+	return &verdict{standing, created, log, standing.IsEntitled || isChosen && !standing.HasEndedSigner}, nil
 }
 
 // maySucceed reports whether a person's device accepts the room under a subject that an encrypted room had.
 func (v *verdict) maySucceed(former lineage) bool {
-	return v.mayAdopt || !v.hasEndedSigner && slices.Contains(former.Admins, v.created.creator())
+	return v.mayAdopt || !v.HasEndedSigner && slices.Contains(former.Admins, v.created.creator())
 }
 
 // checkUse refuses a room that this device may not use at all.
@@ -179,7 +148,7 @@ func (k *Keys) checkUse(v *verdict) error {
 	if !k.isPerson() || v.mayAdopt {
 		return v.checkAdoption()
 	}
-	if v.isCertified {
+	if v.IsCertified {
 		return nil
 	}
 	subject := v.created.Subject
@@ -188,7 +157,7 @@ func (k *Keys) checkUse(v *verdict) error {
 		", so a node may have invented the room"
 	remedy := "if it is genuine, an admin of the cluster runs `unibusctl trust init`, or `unibusctl trust room " +
 		subject + "` if " + user + " is revoked or has a new key"
-	return v.certificate.refuse(problem, remedy)
+	return lacking(v.log, problem, remedy)
 }
 
 // checkAdoption refuses a room whose creator is not entitled to its subject.
@@ -203,10 +172,10 @@ func (v *verdict) checkAdoption() error {
 	certify := ask + "`unibusctl trust room " + subject + "`, or entitle the current key of " + created.ActorUser + " with "
 	grant := fmt.Sprintf("`unibusctl grant add %s create %s`; otherwise", created.ActorUser, subject)
 	var remedy string
-	switch isForAnswers := signed.IsForAnswers(subject); {
-	case v.isCertified && isForAnswers:
+	switch isForAnswers := access.IsForAnswers(subject); {
+	case v.IsCertified && isForAnswers:
 		remedy = "only the agent and the user may create their room for answers, so"
-	case v.isCertified:
+	case v.IsCertified:
 		remedy = certify + grant
 	case isForAnswers:
 		remedy = ask + "`unibusctl trust init`; otherwise"
@@ -216,7 +185,7 @@ func (v *verdict) checkAdoption() error {
 	const problem = "%s: this program does not use the room, because its creator %s is not certified for that subject"
 	remedy += " the room's admin must run `unibusctl room remove " + subject + "`, or an admin of the cluster " +
 		"`unibusctl user revoke " + created.ActorUser + "` and then that removal with --force"
-	return v.certificate.refuse(fmt.Sprintf(problem, subject, created.ActorUser), remedy)
+	return lacking(v.log, fmt.Sprintf(problem, subject, created.ActorUser), remedy)
 }
 
 // NoteCreation pins a room that this device has created, so that no node can show another one in its place.

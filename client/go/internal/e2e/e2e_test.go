@@ -42,6 +42,8 @@ type world struct {
 	users     map[string]*Keys
 	policy    *v1.RoomPolicy
 	entries   []*v1.RosterEntry
+	access    []*v1.AccessRecord
+	handedIn  *v1.HandInRequest
 	epoch     uint64
 	history   uint64
 	notices   []*v1.RestoreNotice
@@ -57,6 +59,7 @@ func newWorld(t *testing.T, policy *v1.RoomPolicy) *world {
 	w.alice = w.user("alice")
 	w.bob = w.user("bob")
 	w.eve = w.user("eve")
+	w.seal(w.alice, stated(w.alice, true, false), &v1.AccessChange{Change: &v1.AccessChange_Root{Root: &v1.AccessRoot{User: "alice"}}})
 
 	creation := about(v1.RosterOp_ROSTER_OP_CREATE, w.alice, adminRole)
 	creation.Subject = subject
@@ -128,19 +131,26 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 	switch answer := answer.(type) {
 	case *v1.GetRoomResponse:
 		answer.Room = &v1.Room{RoomId: []byte(roomID), Policy: w.policy}
-	case *v1.GetCertificatesResponse:
+	case *v1.ReadAccessResponse:
+		head := w.accessHead()
+		answer.Records = w.access[min(request.(*v1.ReadAccessRequest).FromHeight-1, head.Height):]
+		answer.Height = head.Height
+		answer.Hash = head.Hash
+		answer.History = w.history
 		answer.Root = &v1.ClusterRoot{Fingerprint: w.alice.identity.Device.UserKeyFingerprint}
 	case *v1.GetRoomCreationResponse:
-		root := w.alice.identity.Device.UserKeyFingerprint
-		certificate := &v1.UserCertificate{User: "alice", KeyFingerprint: root, Root: root, IsAdmin: true}
-		link := &v1.CertificateLink{Certificate: cluster.Sign(certificate, w.alice.identity.Signer), Issuer: w.alice.proof}
 		answer.Creation = w.entries[0]
-		answer.Creator = &v1.GetCertificatesResponse{Paths: []*v1.CertificatePath{{Links: []*v1.CertificateLink{link}}}}
+		answer.Creator = &v1.GetCertificatesResponse{Root: &v1.ClusterRoot{Access: w.accessHead()}}
+	case *v1.HandInResponse:
+		answer.History = w.history
+		answer.AccessHeight = w.accessHead().Height
+		w.handedIn = request.(*v1.HandInRequest)
 	case *v1.ReadRosterResponse:
 		answer.Entries = w.entries[min(int(request.(*v1.ReadRosterRequest).FromHeight), len(w.entries)):]
 		answer.IsComplete = true
 		answer.Keyrings = true
 		answer.History = w.history
+		answer.Access = w.accessHead()
 	case *v1.GetAudienceResponse:
 		answer.RosterHash = w.head()
 		answer.Epoch = w.epoch

@@ -1,18 +1,20 @@
 package e2e
 
-// This file learns the ends of keys, remembers them, and withholds room keys from what has ended.
+// This file remembers the ends of keys, and withholds room keys from what has ended.
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"maps"
 	"slices"
 	"sync"
 	"sync/atomic"
 
+	"unibus/internal/access"
 	"unibus/internal/fault"
 	"unibus/internal/pinfile"
 	"unibus/internal/signed"
-	v1 "unibus/v1"
 )
 
 // endsRecord is the name of the record in the pins.
@@ -25,22 +27,46 @@ type knownEnds struct {
 	keys signed.EndedKeys
 	// changes counts the replacements. A list of readers that was verified before the last one is outdated.
 	changes atomic.Uint64
-	// fetchedMarks are the nodes' combined marks when their ends were last fetched.
-	fetchedMarks atomic.Uint64
+	// pinned is the record's text when it last had exactly the ends of pinnedAt changes. It spares decoding a large set.
+	pinned   []byte
+	pinnedAt uint64
 }
 
 // merge adds ends, and returns all that are known.
 func (e *knownEnds) merge(other signed.EndedKeys) signed.EndedKeys {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if len(other) == 0 {
-		return e.keys
-	}
-	if both := e.keys.With(other); !maps.Equal(both, e.keys) {
-		e.keys = both
-		e.changes.Add(1)
+	if len(other) > 0 {
+		e.replace(e.keys.With(other))
 	}
 	return e.keys
+}
+
+// update adds the ends of a log, and lifts the revocations that it has undone.
+func (e *knownEnds) update(log *access.Log) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.replace(log.UpdateEnds(e.keys))
+}
+
+func (e *knownEnds) replace(keys signed.EndedKeys) {
+	if !maps.Equal(keys, e.keys) {
+		e.keys = keys
+		e.changes.Add(1)
+	}
+}
+
+func (e *knownEnds) isPinnedAs(text []byte) bool {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.pinnedAt == e.changes.Load() && bytes.Equal(e.pinned, text)
+}
+
+func (e *knownEnds) notePinned(text []byte, changes uint64) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.pinned = text
+	e.pinnedAt = changes
 }
 
 func (k *Keys) ended() signed.EndedKeys { return k.ends.merge(nil) }
@@ -49,10 +75,24 @@ func (k *Keys) hasEndedForGood(key hash) bool { return k.ended()[signed.IDOf(key
 
 // exchangeEnds takes the ends that other programs of this device have learnt, and pins those of this one.
 func (k *Keys) exchangeEnds() error {
+	if !k.pins.hasKeyStore() {
+		return nil
+	}
+	var text json.RawMessage
 	var pinned signed.EndedKeys
-	err := k.pins.read(func(r *pinfile.Records) { r.Get(endsRecord, &pinned) })
-	if err != nil || maps.Equal(k.ends.merge(pinned), pinned) {
+	isKnown := false
+	err := k.pins.read(func(r *pinfile.Records) {
+		r.Get(endsRecord, &text)
+		if isKnown = k.ends.isPinnedAs(text); !isKnown {
+			r.Get(endsRecord, &pinned)
+		}
+	})
+	if err != nil || isKnown {
 		return err
+	}
+	if changes := k.ends.changes.Load(); maps.Equal(k.ends.merge(pinned), pinned) {
+		k.ends.notePinned(text, changes)
+		return nil
 	}
 	return k.pins.change(func(r *pinfile.Records) {
 		r.Get(endsRecord, &pinned)
@@ -60,66 +100,19 @@ func (k *Keys) exchangeEnds() error {
 	})
 }
 
-// noticeEnds fetches the new ends if the marks that a node has reported show that there are some.
-func (k *Keys) noticeEnds(ctx context.Context, marks uint64) error {
-	if err := k.exchangeEnds(); err != nil || marks == 0 || marks == k.ends.fetchedMarks.Load() {
-		return err
-	}
-	if _, known := k.ended().Marks(); known != marks {
-		if err := k.fetchEnds(ctx); err != nil {
-			return fault.Harmless(err)
-		}
-	}
-	k.ends.fetchedMarks.Store(marks)
-	return k.exchangeEnds()
-}
-
-func (k *Keys) fetchEnds(ctx context.Context) error {
-	root, err := k.root(ctx)
-	if err != nil {
-		return err
-	}
-	known := k.ended()
-	request := &v1.ListKeyEndsRequest{}
-	request.Known, _ = known.Marks()
-	var proofs []*v1.KeyEndProof
-	for {
-		page, err := v1.NewTrustServiceClient(k.conn).ListKeyEnds(ctx, request)
-		if err != nil {
-			return err
-		}
-		proofs = append(proofs, page.Ends...)
-		if page.NextPageToken <= request.PageToken {
-			k.ends.merge(k.cluster.LearnEnds(root, known, proofs))
-			return nil
-		}
-		request.PageToken = page.NextPageToken
-	}
-}
-
-// unendedPaths leaves out the paths through a key that has ended.
-func (k *Keys) unendedPaths(ctx context.Context, paths []*v1.CertificatePath) ([]*v1.CertificatePath, error) {
-	ended := k.ended()
-	if !slices.ContainsFunc(paths, ended.Voids) {
-		return paths, nil
-	}
-
-	// Honest nodes show such a path only if a restore has lost the end, and the certificates that replaced the path.
-	notices, err := k.notices(ctx)
-	ended = maps.Clone(ended)
-	maps.DeleteFunc(ended, func(_ signed.KeyID, end signed.End) bool {
-		return !end.IsPermanent() && slices.ContainsFunc(notices, func(notice *v1.RestoreNotice) bool {
-			return notice.LostFromMs <= end.CreatedMs && end.CreatedMs <= notice.LostUntilMs
-		})
-	})
-	return slices.DeleteFunc(slices.Clone(paths), ended.Voids), err
-}
-
-// checkInvitations refuses a roster in which somebody has joined with an invitation that an admin has withdrawn.
+// checkInvitations refuses a roster with a member whose invitation was withdrawn, or accepted with another key.
 func (k *Keys) checkInvitations(r *roster) error {
 	ended := k.ended()
-	if slices.ContainsFunc(r.invitationKeys, func(id signed.KeyID) bool { return ended[id].EndsAccess() }) {
-		return roomLie(r.subject, "has a member who has joined with a withdrawn invitation")
+	log := k.access.log.Load()
+	for user := range r.standings {
+		member := r.current(user)
+		if member.role == noRole || member.invitation == (signed.KeyID{}) {
+			continue
+		}
+		if ended[member.invitation].EndsAccess() || log != nil && log.IsInvitationSpent(member.invitation, member.fingerprint) {
+			err := roomLie(r.subject, "has the member "+user+", who has joined with a spent or withdrawn invitation")
+			return fault.Advise(fault.Of(err), "an admin of the room runs: unibusctl room member remove "+r.subject+" "+user)
+		}
 	}
 	return nil
 }
@@ -136,7 +129,7 @@ func (k *Keys) dropEnded(ctx context.Context, r *roster, d *devices) (bool, erro
 	id := signed.IDOf(d.fingerprint)
 	if end := ended[id]; end.EndsAccess() && !end.IsPermanent() {
 		// The user may have been reinstated a moment ago.
-		if err := k.fetchEnds(ctx); err != nil {
+		if _, err := k.currentAccess(ctx); err != nil {
 			return false, err
 		}
 	}
@@ -145,7 +138,7 @@ func (k *Keys) dropEnded(ctx context.Context, r *roster, d *devices) (bool, erro
 		return true, nil
 	}
 
-	remedy := "a certified admin runs `unibusctl user reinstate " + d.user + "`, or `unibusctl user revoke " + d.user + "`"
+	remedy := "an admin runs `unibusctl user reinstate " + d.user + "`, or `unibusctl user revoke " + d.user + "`"
 	if end.IsPermanent() {
 		remedy = "if a restore has lost the user's new key, an admin must repeat `unibusctl user rekey " + d.user + "`"
 	}

@@ -44,7 +44,9 @@ type Keys struct {
 	pins        *pins
 	// knownRoot is nil until credentials without a root have adopted one. Use root or findRoot.
 	knownRoot atomic.Pointer[hash]
+	access    accessState
 	ends      knownEnds
+	journal   journal
 
 	mu    sync.Mutex
 	rooms recent.Map[roomState]
@@ -77,6 +79,8 @@ func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentia
 		bases:       map[string]*Bases{},
 	}
 	k.knownRoot.Store(given.Root)
+	k.access.reading = make(chan struct{}, 1)
+	k.access.given = given.Access
 	k.ends.merge(given.EndedKeys)
 	return k, trust.checkCluster(cluster)
 }
@@ -217,8 +221,15 @@ func keepsChanging(room string) error {
 	return fault.New(fault.EpochStale, "room %x: its members changed during each of %d attempts", room, AttemptsMax)
 }
 
-func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen *v1.RosterEntry) (*roster, error) {
+// newJournalledRoster returns an empty roster whose losses go to the journal.
+func (k *Keys) newJournalledRoster(room string) *roster {
 	r := newRoster(k.cluster, room)
+	r.journal = &k.journal
+	return r
+}
+
+func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen *v1.RosterEntry) (*roster, error) {
+	r := k.newJournalledRoster(room)
 	isExtended := false
 	if known != nil {
 		r = known.clone()
@@ -239,7 +250,7 @@ func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen
 		case err != nil:
 			return nil, err
 		case len(r.events) > 0 && page.History != r.history:
-			r = newRoster(k.cluster, room)
+			r = k.newJournalledRoster(room)
 			isExtended = false
 			restores++
 			continue
@@ -252,7 +263,7 @@ func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen
 		case len(r.events) == 0:
 			return nil, fault.New(fault.Corrupt, "roster of room %x: it lacks its creation, so "+fault.PhraseNodeLies, room)
 		case isLast:
-			return r, k.noticeEnds(ctx, page.KeyEnds)
+			return r, k.followAccess(ctx, page)
 		}
 	}
 	return nil, keepsChanging(room)
@@ -290,7 +301,7 @@ func (k *Keys) compareRoster(ctx context.Context, r *roster, pin *roomPin) error
 }
 
 const restoreRemedy = fault.PhraseNodeLies + ", or the cluster has lost data; an admin who confirms a restore can " +
-	"sign its notice with `unibusctl cert sign-restore`"
+	"sign its notice with `unibusctl trust open`"
 
 // Protection is the way in which a room's messages are protected.
 type Protection int

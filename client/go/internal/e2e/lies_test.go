@@ -9,7 +9,6 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
-	"encoding/binary"
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
@@ -22,6 +21,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
+	"unibus/internal/access"
 	"unibus/internal/credentials"
 	"unibus/internal/fault"
 	"unibus/internal/signed"
@@ -93,13 +93,17 @@ func (n *lyingNode) Invoke(_ context.Context, method string, _, answer any, _ ..
 		}
 	case *v1.GetRoomCreationResponse:
 		answer.Creation = decodeFact(n, n.row.Roster, &v1.RosterEntry{})
-		answer.Creator = &v1.GetCertificatesResponse{}
-		for name := range strings.FieldsSeq(n.row.Shown) {
-			answer.Creator.Paths = append(answer.Creator.Paths, decodeFact(n, name, &v1.CertificatePath{}))
+	case *v1.ReadAccessResponse:
+		var head access.Head
+		for name := range strings.FieldsSeq(n.accessLog()) {
+			answer.Records = append(answer.Records, decodeFact(n, name, &v1.AccessRecord{}))
+			head = head.Next(answer.Records[head.Height].Entry)
 		}
+		answer.Height = head.Height
+		answer.Hash = head.Hash[:]
 	case *v1.ListRestoresResponse:
 		for name := range strings.FieldsSeq(n.row.Notice) {
-			answer.Notices = append(answer.Notices, n.signNotice(decodeFact(n, name, &v1.RestoreNotice{})))
+			answer.Notices = append(answer.Notices, signNotice(n.authority, n.cluster, decodeFact(n, name, &v1.RestoreNotice{})))
 		}
 	default:
 		panic("unexpected call " + method)
@@ -107,14 +111,17 @@ func (n *lyingNode) Invoke(_ context.Context, method string, _, answer any, _ ..
 	return nil
 }
 
-func (n *lyingNode) signNotice(notice *v1.RestoreNotice) *v1.RestoreNotice {
-	covered := append([]byte("unibus/restore-notice/v1\x00"), n.cluster...)
-	for _, number := range []uint64{notice.History, notice.LostFromMs, notice.LostUntilMs} {
-		covered = binary.BigEndian.AppendUint64(covered, number)
+// accessLog names the records of the row's access log. A row without one gets a log that has only just begun.
+func (n *lyingNode) accessLog() string {
+	for _, row := range slices.Concat([]lieRow{n.row}, n.file.Rows) {
+		if (row.Question == "roster" || row.Question == "creator") && row.Shown != "" {
+			if row.Name == n.row.Name {
+				return row.Shown
+			}
+			return strings.Fields(row.Shown)[0]
+		}
 	}
-	digest := signed.Sum(covered)
-	notice.Signatures = [][]byte{must(ecdsa.SignASN1(rand.Reader, n.authority, digest[:]))}
-	return notice
+	return ""
 }
 
 // newDevice returns a device that has seen nothing, with its pins in memory.

@@ -134,7 +134,7 @@ type session struct {
 	seen        seenMessages
 	// seen is complete from the sequence seenFrom on. An earlier copy of the session may have been dropped.
 	seenFrom uint64
-	// certifiedAs is the name in the certificate of a guest's key, as of lookedUpAt.
+	// certifiedAs is the name that the access log has for a guest's key, as of lookedUpAt.
 	certifiedAs string
 	lookedUpAt  time.Time
 }
@@ -368,8 +368,8 @@ const guestRecheck = 10 * time.Second
 // isCertifiedGuest takes a failed lookup for a no, so that the message is still delivered.
 func (r *Reader) isCertifiedGuest(ctx context.Context, user string, s *session) bool {
 	if s.certifiedAs == "" && time.Since(s.lookedUpAt) >= guestRecheck {
-		if c, err := r.keys.fetchCertificate(ctx, s.fingerprint); err == nil {
-			s.certifiedAs = c.User
+		if log, err := r.keys.currentAccess(ctx); err == nil {
+			s.certifiedAs = log.Rights(s.fingerprint).User
 		}
 		s.lookedUpAt = time.Now()
 	}
@@ -381,10 +381,11 @@ func (r *Reader) markGuest(ctx context.Context, user string, s *session, opened 
 	if own := r.keys.identity; user == own.Device.User {
 		known = signed.Sum(own.UserKey)
 	}
+	isVerified := known == s.fingerprint || known == hash{} && r.isCertifiedGuest(ctx, user, s)
 	ended := r.keys.ended()
 	hasEnded := ended[signed.IDOf(s.fingerprint)].EndsAccess() ||
 		ended[signed.IDOfDevice(s.fingerprint, s.terms.DeviceId)].EndsAccess()
-	if hasEnded || known != s.fingerprint && (known != hash{} || !r.isCertifiedGuest(ctx, user, s)) {
+	if hasEnded || !isVerified {
 		// The sender must not be able to choose the value.
 		isMark := func(header *v1.Header) bool { return header.Name == UnverifiedHeader }
 		opened.Headers = slices.DeleteFunc(slices.Clone(opened.Headers), isMark)

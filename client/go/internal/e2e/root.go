@@ -1,9 +1,10 @@
 package e2e
 
-// This file finds the root to which all certificates must lead.
+// This file finds the root to which the access log must lead.
 
 import (
 	"context"
+	"math"
 
 	"unibus/internal/fault"
 	"unibus/internal/pinfile"
@@ -35,7 +36,8 @@ func (k *Keys) FindRoot(ctx context.Context) (*hash, error) {
 // adoptRoot pins the root that a node reports, unless another program of this device has pinned one meanwhile. It returns
 // the pinned root, or nil.
 func (k *Keys) adoptRoot(ctx context.Context) (kept *[32]byte, err error) {
-	answer, err := v1.NewTrustServiceClient(k.conn).GetCertificates(ctx, &v1.GetCertificatesRequest{})
+	// A page beyond the head has the root, and no records.
+	answer, err := v1.NewAccessServiceClient(k.conn).ReadAccess(ctx, &v1.ReadAccessRequest{FromHeight: math.MaxInt64})
 	if err != nil {
 		return nil, fault.Harmless(err)
 	}

@@ -38,6 +38,8 @@ type standing struct {
 	fingerprint hash
 	// membership is the event that added the user.
 	membership hash
+	// invitation is the key with which the user has joined, or the zero value.
+	invitation signed.KeyID
 }
 
 // event is the state of a room after one roster event.
@@ -57,6 +59,8 @@ type event struct {
 type roster struct {
 	cluster signed.Cluster
 	room    string
+	// journal is told of each event that takes a right away. It may be nil.
+	journal *journal
 
 	subject   string
 	createdMs uint64
@@ -79,8 +83,6 @@ type roster struct {
 	ended map[hash]bool
 	// endedDevices has the height of the first event that names each device as revoked.
 	endedDevices map[string]int
-	// invitationKeys are those with which members have joined.
-	invitationKeys []signed.KeyID
 	// pinnedEnded is the field Ended of the room's pin, which also has the ends that a restore has lost.
 	pinnedEnded []uint64
 
@@ -110,7 +112,6 @@ func (r *roster) clone() *roster {
 	clone.standings = maps.Clone(r.standings)
 	clone.ended = maps.Clone(r.ended)
 	clone.endedDevices = maps.Clone(r.endedDevices)
-	clone.invitationKeys = slices.Clip(r.invitationKeys)
 	return &clone
 }
 
@@ -430,9 +431,6 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 			}
 		}
 	}
-	if invitation := (&v1.RoomInvitation{}); signed.Peek(e.Invitation.GetInvitation(), invitation) == nil {
-		r.invitationKeys = append(r.invitationKeys, signed.IDOf(signed.Sum(invitation.InvitationKey)))
-	}
 	if e.Policy != nil {
 		r.policy = e.Policy
 		next.shares = e.Policy.ShareHistory
@@ -447,7 +445,7 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 		}
 	}
 	if e.SubjectUser != "" {
-		r.recordStanding(e, next.hash)
+		r.recordStanding(entry, e, next.hash)
 	}
 
 	if e.Op != v1.RosterOp_ROSTER_OP_ADD {
@@ -457,17 +455,21 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 	r.events = append(r.events, next)
 }
 
-func (r *roster) recordStanding(e *v1.RosterEvent, eventHash hash) {
+func (r *roster) recordStanding(entry *v1.RosterEntry, e *v1.RosterEvent, eventHash hash) {
 	before := r.current(e.SubjectUser)
-	after := standing{len(r.events), roleOf(e), before.fingerprint, before.membership}
+	after := standing{len(r.events), roleOf(e), before.fingerprint, before.membership, before.invitation}
 	switch {
 	case before.role == noRole:
 		after.fingerprint = signed.HashOf(e.SubjectKeyFingerprint)
 		after.membership = eventHash
+		after.invitation = invitationOf(e)
 		r.members++
 	case after.role == noRole:
 		r.ended[before.membership] = true
 		r.members--
+	}
+	if after.role < before.role && r.journal != nil {
+		r.journal.noteLoss(entry, r.subject, before.membership)
 	}
 	if before.role == adminRole {
 		r.admins--
@@ -476,4 +478,13 @@ func (r *roster) recordStanding(e *v1.RosterEvent, eventHash hash) {
 		r.admins++
 	}
 	r.standings[e.SubjectUser] = append(slices.Clip(r.standings[e.SubjectUser]), after)
+}
+
+// invitationOf returns the id of the invitation's key with which an event adds its signer, or the zero value.
+func invitationOf(e *v1.RosterEvent) signed.KeyID {
+	invitation := &v1.RoomInvitation{}
+	if signed.Peek(e.Invitation.GetInvitation(), invitation) != nil {
+		return signed.KeyID{}
+	}
+	return signed.IDOf(signed.Sum(invitation.InvitationKey))
 }

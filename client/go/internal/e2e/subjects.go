@@ -133,7 +133,7 @@ func (k *Keys) prove(ctx context.Context, room string) (*roster, error) {
 }
 
 // isSuccessor reports whether a room was created later than a pinned one, by one of that room's admins. Pins know only
-// the admins of their day, and a program cannot ask a person, so it also accepts a certificate of the room itself.
+// the admins of their day, and a program cannot ask a person, so it also accepts a room that an admin has listed.
 func (k *Keys) isSuccessor(ctx context.Context, subject string, r *roster, earlier lineage) (bool, error) {
 	switch {
 	case r == nil || r.subject != subject || r.createdMs <= earlier.CreatedMs:
@@ -144,11 +144,11 @@ func (k *Keys) isSuccessor(ctx context.Context, subject string, r *roster, earli
 		return false, nil
 	}
 	created, err := k.fetchCreation(ctx, subject, r.room)
-	if err != nil || created.hash != r.events[0].hash || created.certifiedHash() != created.hash {
+	if err != nil || created.hash != r.events[0].hash {
 		return false, err
 	}
-	c, err := k.verifyCertificate(ctx, created.hash, created.certificates)
-	return c.User == created.ActorUser && c.MayCreate(subject), err
+	v, err := k.judgeCreator(ctx, created)
+	return err == nil && v.IsListed && v.IsEntitled, err
 }
 
 // isReplaced reports whether a pinned room has a successor, or a signed notice says that a restore has lost the

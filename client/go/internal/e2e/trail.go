@@ -80,6 +80,9 @@ func isSignedNotice(notice *v1.RestoreNotice, cluster signed.Cluster, authoritie
 	for _, number := range []uint64{notice.History, notice.LostFromMs, notice.LostUntilMs} {
 		covered = binary.BigEndian.AppendUint64(covered, number)
 	}
+	if head := notice.Access; head != nil {
+		covered = append(binary.BigEndian.AppendUint64(covered, head.Height), head.Hash...)
+	}
 	digest := signed.Sum(covered)
 	for _, authority := range authorities {
 		for _, signature := range notice.Signatures {

@@ -10,8 +10,21 @@ import (
 // Cause is the name of a cause that the code of an error does not tell.
 type Cause string
 
-// TooManyConnections means that the user has as many connections to the node as it allows.
-const TooManyConnections Cause = "TOO_MANY_CONNECTIONS"
+const (
+	// TooManyConnections means that the user has as many connections to the node as it allows.
+	TooManyConnections Cause = "TOO_MANY_CONNECTIONS"
+	// Closed means that the cluster was restored, and that its operator has not opened it yet.
+	Closed Cause = "CLOSED"
+)
+
+// Name sets the cause that a node has named for a new error.
+func Name(e *Error, cause Cause) *Error {
+	e.named = cause
+	return e
+}
+
+// Has reports whether a node has named a cause for an error.
+func Has(e *Error, cause Cause) bool { return e.named == cause }
 
 // The phrases of the causes that this SDK writes or reads, under the names of proto/src/reason.rs.
 const (

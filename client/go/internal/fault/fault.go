@@ -89,6 +89,7 @@ type Error struct {
 	RetryAfter time.Duration
 
 	cause error
+	named Cause
 	// last is the failure that an unknown outcome stands in for.
 	last *Error
 	// retryIfCertain and remedyIfCertain are the advice that an unknown outcome has replaced.

@@ -2,28 +2,56 @@
 package names
 
 import (
-	"regexp"
 	"strings"
 
 	v1 "unibus/v1"
 )
 
-var (
-	handle  = regexp.MustCompile(`^[a-z0-9][a-z0-9._-]{0,63}$`)
-	subject = regexp.MustCompile(`^[\w-]+(\.[\w-]+){0,15}$`)
-	filter  = regexp.MustCompile(`^(([\w-]+|\*)\.){0,15}([\w-]+|\*|>)$`)
+const (
+	handleBytesMax  = 64
+	subjectBytesMax = 255
+	tokensMax       = 16
 )
 
-const subjectBytesMax = 255
-
 // IsHandle reports whether text can name a user.
-func IsHandle(text string) bool { return handle.MatchString(text) }
+func IsHandle(text string) bool {
+	for i, c := range []byte(text) {
+		isAlphanumeric := 'a' <= c && c <= 'z' || '0' <= c && c <= '9'
+		if !isAlphanumeric && (i == 0 || c != '.' && c != '_' && c != '-') {
+			return false
+		}
+	}
+	return text != "" && len(text) <= handleBytesMax
+}
 
 // IsSubject reports whether text can name a room.
-func IsSubject(text string) bool { return len(text) <= subjectBytesMax && subject.MatchString(text) }
+func IsSubject(text string) bool { return IsFilter(text) && !strings.ContainsAny(text, "*>") }
 
 // IsFilter reports whether text is a subject, with or without wildcards.
-func IsFilter(text string) bool { return len(text) <= subjectBytesMax && filter.MatchString(text) }
+func IsFilter(text string) bool {
+	if len(text) > subjectBytesMax {
+		return false
+	}
+	for range tokensMax {
+		token, rest, hasMore := strings.Cut(text, ".")
+		if !hasMore {
+			return token == ">" || isToken(token)
+		} else if !isToken(token) {
+			return false
+		}
+		text = rest
+	}
+	return false
+}
+
+func isToken(text string) bool {
+	for _, c := range []byte(text) {
+		if !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '_' || c == '-') {
+			return text == "*"
+		}
+	}
+	return text != ""
+}
 
 // Matches reports whether a filter selects a subject.
 func Matches(filter, subject string) bool {

@@ -35,7 +35,7 @@ var trees = map[string]string{
 	"room": "subjects", "signed": "subjects", "former": "subjects",
 	"user": "users", "compared": "users", "unproven": "users", "replaced": "users", "invited": "users",
 	"values": "values",
-	"root":   "device", "ended-keys": "device", "imported": "device",
+	"root":   "device", "access": "device", "ended-keys": "device", "imported": "device",
 }
 
 // ErrDamaged is the cause if a page or a record cannot be decoded.

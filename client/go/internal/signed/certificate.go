@@ -1,10 +1,11 @@
 package signed
 
+// This file verifies the certificates of releases 0.3 and 0.4, by which an admin may seal the first entry of the access
+// log.
+
 import (
 	"errors"
-	"regexp"
 	"slices"
-	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -14,83 +15,18 @@ import (
 
 // Limits that the nodes enforce too.
 const (
-	pathsMax            = 64
 	linksMax            = 8
 	filtersMax          = 64
 	certificateBytesMax = 18 << 10
 )
 
-// The reasons why a key is not certified. Any other error of Certificates means a forgery.
 var (
-	ErrMissing   = errors.New("the key has no certificate")
-	ErrOverlong  = errors.New("they exceed the limit of 64 paths, 8 links in a path, or 64 filters in a certificate")
-	ErrOtherRoot = errors.New("a certificate belongs to another root")
+	errOverlong  = errors.New("a path exceeds the limit of 8 links, or of 64 filters in a certificate")
+	errNotByRoot = errors.New("only the root certifies its own key")
 )
 
-var errNotByRoot = errors.New("only the root certifies its own key")
-
-// The subject of an agent's answers gets this suffix once either side has a new key.
-var answersSuffix = regexp.MustCompile(`\.[[:xdigit:]]{8}$`)
-
-// Certified holds the name and the rights that certificates give a key. The zero value has no rights.
-type Certified struct {
-	User    string
-	IsAdmin bool
-	Creates []string
-	// IsSpareAdmin says that the key is the root, and is to be an admin of new rooms.
-	IsSpareAdmin bool
-}
-
-func splitAnswers(subject string) (agent, asker string, ok bool) {
-	if rest, isAgents := strings.CutPrefix(subject, "agent."); isAgents {
-		return strings.Cut(rest, ".to.")
-	}
-	return "", "", false
-}
-
-// IsForAnswers reports whether a subject is agent.NAME.to.USER, whose room belongs to those two alone.
-func IsForAnswers(subject string) bool {
-	_, _, ok := splitAnswers(subject)
-	return ok
-}
-
-// MayCreate reports whether services accept a room that the key has created under a valid subject.
-func (c Certified) MayCreate(subject string) bool {
-	if agent, asker, ok := splitAnswers(subject); ok {
-		return c.User == agent || c.User == asker || c.User == answersSuffix.ReplaceAllString(asker, "")
-	}
-	return c.IsAdmin || slices.ContainsFunc(c.Creates, func(filter string) bool { return names.Matches(filter, subject) })
-}
-
-// Certificates verifies the paths from a key to the root, both given by their fingerprints, and returns the union of
-// their rights. An honest node stores no bad path, so one of them fails the whole answer.
-func (c Cluster) Certificates(root, key Hash, paths []*v1.CertificatePath) (Certified, error) {
-	switch {
-	case len(paths) == 0:
-		return Certified{}, ErrMissing
-	case len(paths) > pathsMax:
-		return Certified{}, ErrOverlong
-	}
-
-	var all Certified
-	for _, path := range paths {
-		one, err := c.path(root, key, path)
-		if err != nil {
-			return Certified{}, err
-		}
-		if all.User != "" && all.User != one.User {
-			return Certified{}, errors.New("the paths name different users")
-		}
-		all.User = one.User
-		all.IsAdmin = all.IsAdmin || one.IsAdmin
-		all.IsSpareAdmin = all.IsSpareAdmin || one.IsSpareAdmin
-		all.Creates = append(all.Creates, one.Creates...)
-	}
-	return all, nil
-}
-
-// path verifies one path, and returns the certificate of its first link.
-func (c Cluster) path(root, key Hash, path *v1.CertificatePath) (*v1.UserCertificate, error) {
+// Certificate verifies a path from a key to the root, both given by their fingerprints, and returns the key's certificate.
+func (c Cluster) Certificate(root, key Hash, path *v1.CertificatePath) (*v1.UserCertificate, error) {
 	certificate, err := c.links(root, path.GetLinks())
 	if err != nil {
 		return nil, err
@@ -122,7 +58,7 @@ func (c Cluster) links(root Hash, links []*v1.CertificateLink) (*v1.UserCertific
 	case len(links) == 0:
 		return nil, errors.New("a path is empty")
 	case len(links) > linksMax:
-		return nil, ErrOverlong
+		return nil, errOverlong
 	}
 
 	first, issuer, err := c.link(root, links[0])
@@ -153,9 +89,9 @@ func (c Cluster) link(root Hash, link *v1.CertificateLink) (*v1.UserCertificate,
 	case Peek(link.GetCertificate(), certificate) != nil || Peek(link.Issuer.GetBundle(), device) != nil:
 		return nil, Hash{}, errors.New("a link lacks its certificate or its issuer")
 	case proto.Size(link.Certificate) > certificateBytesMax || len(certificate.Creates) > filtersMax:
-		return nil, Hash{}, ErrOverlong
+		return nil, Hash{}, errOverlong
 	case HashOf(certificate.Root) != root:
-		return nil, Hash{}, ErrOtherRoot
+		return nil, Hash{}, errors.New("a certificate belongs to another root")
 	}
 
 	_, err := c.ByDevice(link.Certificate, certificate, link.Issuer, device.User, device.DeviceId)

@@ -25,10 +25,7 @@ type vector struct {
 	Cluster, Response hexBytes
 	Root, Key         Hash
 
-	IsAdmin      bool     `json:"is_admin"`
-	IsSpareAdmin bool     `json:"is_spare_admin"`
-	MayCreate    []string `json:"may_create"`
-	MayNotCreate []string `json:"may_not_create"`
+	IsAdmin bool `json:"is_admin"`
 }
 
 func readVectors(t testing.TB) (vectors []vector) {
@@ -51,22 +48,12 @@ func pathsOf(response []byte) []*v1.CertificatePath {
 }
 
 func TestCertificatesAreJudgedAsInRust(t *testing.T) {
-	verdicts := map[error]string{nil: "", ErrMissing: "missing", ErrOverlong: "overlong", ErrOtherRoot: "other-root"}
 	for _, v := range readVectors(t) {
-		found, err := Cluster(v.Cluster).Certificates(v.Root, v.Key, pathsOf(v.Response))
-		verdict, isNamed := verdicts[err]
-		if !isNamed {
-			verdict = "forged"
-		}
-		if verdict != v.Error {
-			t.Errorf("%s: found %v, expected %q", v.Name, err, v.Error)
-		}
-		if found.User != v.User || found.IsAdmin != v.IsAdmin || found.IsSpareAdmin != v.IsSpareAdmin {
-			t.Errorf("%s: found %+v", v.Name, found)
-		}
-		for _, subject := range slices.Concat(v.MayCreate, v.MayNotCreate) {
-			if found.MayCreate(subject) != slices.Contains(v.MayCreate, subject) {
-				t.Errorf("%s: MayCreate(%s) is %t", v.Name, subject, found.MayCreate(subject))
+		// A seal has exactly one path.
+		if paths := pathsOf(v.Response); len(paths) == 1 {
+			found, err := Cluster(v.Cluster).Certificate(v.Root, v.Key, paths[0])
+			if (err == nil) != (v.Error == "") || found.GetUser() != v.User || found.GetIsAdmin() != v.IsAdmin {
+				t.Errorf("%s: found %v and %v, expected %q", v.Name, found, err, v.Error)
 			}
 		}
 	}
@@ -87,13 +74,10 @@ func FuzzCertificates(f *testing.F) {
 
 	f.Fuzz(func(t *testing.T, i uint, response []byte) {
 		v := vectors[i%uint(len(vectors))]
-		paths := pathsOf(response)
-		if _, err := Cluster(v.Cluster).Certificates(v.Root, v.Key, paths); err != nil {
-			return
-		}
 		isNew := func(link *v1.CertificateLink) bool { return !known[Sum(link.Certificate.Payload)] }
-		for _, path := range paths {
-			if slices.ContainsFunc(path.Links, isNew) {
+		for _, path := range pathsOf(response) {
+			_, err := Cluster(v.Cluster).Certificate(v.Root, v.Key, path)
+			if err == nil && slices.ContainsFunc(path.Links, isNew) {
 				t.Errorf("%s: an altered certificate was accepted", v.Name)
 			}
 		}

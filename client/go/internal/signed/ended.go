@@ -1,17 +1,14 @@
 package signed
 
-// This file has the set of ended keys, as proto/src/ended.rs and docs/internals/certificates.md describe it.
+// This file has the set of ended keys, as proto/src/ended.rs describes it.
 
 import (
 	"cmp"
-	"encoding/binary"
 	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"maps"
 	"slices"
-
-	"google.golang.org/protobuf/proto"
 
 	v1 "unibus/v1"
 )
@@ -24,17 +21,16 @@ func IDOf(fingerprint Hash) KeyID { return KeyID(fingerprint[:idBytes]) }
 
 // IDOfDevice returns the id of a device of the user key with a fingerprint.
 func IDOfDevice(fingerprint Hash, device []byte) KeyID {
-	return IDOf(Sum(slices.Concat(fingerprint[:], device)))
+	return IDOf(Sum(append(append(make([]byte, 0, len(fingerprint)+idBytes), fingerprint[:]...), device...)))
 }
 
-// SignerIDs returns the ids of a signer's user key and device. It checks no signature.
-func SignerIDs(signer *v1.ActorProof) (userKey, device KeyID) {
-	fingerprint := Sum(signer.GetUserKey())
+// deviceOf returns the id of a signer's device. It checks no signature.
+func deviceOf(signer *v1.ActorProof) KeyID {
 	bundle := &v1.DeviceBundle{}
 	if Peek(signer.GetBundle(), bundle) != nil {
 		bundle.Reset()
 	}
-	return IDOf(fingerprint), IDOfDevice(fingerprint, bundle.DeviceId)
+	return IDOfDevice(Sum(signer.GetUserKey()), bundle.DeviceId)
 }
 
 // MarshalText implements encoding.TextMarshaler.
@@ -50,7 +46,7 @@ func (id *KeyID) UnmarshalText(text []byte) error {
 	return nil
 }
 
-// End is the part of a signed end that clients remember. The zero value stands for a key that has not ended.
+// End is the end of a key as clients remember it. The zero value stands for a key that has not ended.
 type End struct {
 	Extent    v1.KeyEndExtent
 	CreatedMs uint64
@@ -103,17 +99,6 @@ func (k EndedKeys) With(other EndedKeys) EndedKeys {
 	return both
 }
 
-// Marks returns the short hashes by which a client names its ends to the nodes, and their XOR.
-func (k EndedKeys) Marks() (marks []uint64, combined uint64) {
-	for id, end := range k {
-		hash := Sum(binary.BigEndian.AppendUint64(append(id[:], byte(end.Extent)), end.CreatedMs))
-		mark := binary.BigEndian.Uint64(hash[:])
-		marks = append(marks, mark)
-		combined ^= mark
-	}
-	return marks, combined
-}
-
 // Voids reports whether a path passes through a key that has ended, and so counts as missing. It checks no signature,
 // because it only takes paths away.
 func (k EndedKeys) Voids(path *v1.CertificatePath) bool {
@@ -125,8 +110,7 @@ func (k EndedKeys) Voids(path *v1.CertificatePath) bool {
 			continue
 		}
 		// The issuer's user key is the subject of the next link.
-		_, device := SignerIDs(link.Issuer)
-		ids := []KeyID{IDOf(HashOf(certificate.KeyFingerprint)), device}
+		ids := []KeyID{IDOf(HashOf(certificate.KeyFingerprint)), deviceOf(link.Issuer)}
 		if i == 0 && isAccepted {
 			ids = append(ids, IDOf(Sum(acceptance.UserKey)))
 		}
@@ -135,57 +119,4 @@ func (k EndedKeys) Voids(path *v1.CertificatePath) bool {
 		}
 	}
 	return false
-}
-
-func (k EndedKeys) entitlesSigner(proof *v1.KeyEndProof) bool {
-	userKey, device := SignerIDs(proof.Issuer)
-	return !k[userKey].EndsAccess() && !k[device].EndsAccess() && !k.Voids(proof.Path)
-}
-
-// LearnEnds returns the known ends together with the valid ones among the proofs.
-//
-// An end counts if its signer was an admin according to the known ends, even if the signer's own end is among the new
-// ones. So an admin's ends outlast that admin, and a thief can sign none once the theft is known. The signer may also
-// be an admin again only by one of the new ends. An end of the signer's own user key never counts: a later one with a
-// smaller extent would undo that key's revocation.
-func (c Cluster) LearnEnds(root Hash, known EndedKeys, proofs []*v1.KeyEndProof) EndedKeys {
-	pending := map[*v1.KeyEndProof]*v1.KeyEnd{}
-	for _, proof := range proofs {
-		signer, _ := SignerIDs(proof.GetIssuer())
-		if end := c.keyEnd(root, proof); end != nil && KeyID(end.KeyId) != signer {
-			pending[proof] = end
-		}
-	}
-
-	learnt := known.With(nil)
-	for count := -1; count != len(pending); {
-		count = len(pending)
-		for _, proof := range proofs {
-			if end := pending[proof]; end != nil && (known.entitlesSigner(proof) || learnt.entitlesSigner(proof)) {
-				learnt.insert(KeyID(end.KeyId), End{end.Extent, end.CreatedMs})
-				delete(pending, proof)
-			}
-		}
-	}
-	return learnt
-}
-
-// keyEnd returns an end that a certified admin has signed, or nil.
-func (c Cluster) keyEnd(root Hash, proof *v1.KeyEndProof) *v1.KeyEnd {
-	end := &v1.KeyEnd{}
-	device := &v1.DeviceBundle{}
-	if Peek(proof.GetIssuer().GetBundle(), device) != nil || proto.Size(proof.End) > certificateBytesMax {
-		return nil
-	}
-	if _, err := c.ByDevice(proof.End, end, proof.Issuer, device.User, device.DeviceId); err != nil {
-		return nil
-	}
-	issuer, err := c.path(root, Sum(proof.Issuer.UserKey), proof.Path)
-	hasExtent := end.Extent >= v1.KeyEndExtent_KEY_END_EXTENT_CERTIFICATES &&
-		end.Extent <= v1.KeyEndExtent_KEY_END_EXTENT_PERMANENT
-	if err != nil || !issuer.IsAdmin || HashOf(end.Root) != root || !hasExtent ||
-		len(end.KeyId) != idBytes || KeyID(end.KeyId) == IDOf(root) {
-		return nil
-	}
-	return end
 }

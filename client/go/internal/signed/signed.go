@@ -81,8 +81,8 @@ func typeOf(document proto.Message) string {
 		return "roster-event"
 	case *v1.OneTimeKey:
 		return "one-time-key"
-	case *v1.KeyChange:
-		return "key-change"
+	case *v1.AccessHead:
+		return "access-head"
 	case *v1.Keyring:
 		return "keyring"
 	case *v1.SessionCert:
@@ -93,8 +93,8 @@ func typeOf(document proto.Message) string {
 		return "acceptance"
 	case *v1.UserCertificate:
 		return "user-certificate"
-	case *v1.KeyEnd:
-		return "key-end"
+	case *v1.Journal:
+		return "journal"
 	case *v1.TokenClaims:
 		return "token"
 	}

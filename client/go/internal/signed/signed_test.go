@@ -21,7 +21,7 @@ var (
 
 func TestDocumentsAreEncodedAndSignedAsInRust(t *testing.T) {
 	documents := []proto.Message{
-		&v1.DeviceBundle{}, &v1.DeviceList{}, &v1.KeyChange{}, &v1.Keyring{}, &v1.RosterEvent{}, &v1.TokenClaims{},
+		&v1.DeviceBundle{}, &v1.DeviceList{}, &v1.Keyring{}, &v1.RosterEvent{}, &v1.TokenClaims{},
 	}
 	for _, document := range documents {
 		name := typeOf(document)

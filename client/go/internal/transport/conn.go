@@ -41,6 +41,8 @@ type Conn struct {
 	Patience time.Duration
 	// Trace returns the W3C headers for the span of a call's context, which are empty without one.
 	Trace func(context.Context) (traceparent, tracestate string)
+	// OnClosed hands the journal to a node that has refused a call because the cluster is closed. It may be nil.
+	OnClosed func(context.Context, grpc.ClientConnInterface) error
 
 	identity *signed.Identity
 	tls      *tls.Config
@@ -175,6 +177,7 @@ func (c *Conn) add(id uint64, address string) {
 		if err != nil {
 			return
 		}
+		n.onClosed = c.noteClosed
 		at = len(c.nodes)
 		c.nodes = append(c.nodes, n)
 	}

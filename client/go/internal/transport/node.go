@@ -48,6 +48,9 @@ type node struct {
 	// heard is the time of the last received bytes, and failed that of the last failure. Both count from epoch.
 	heard  atomic.Int64
 	failed atomic.Int64
+	// nextHandIn is the earliest time of the next hand-in, which onClosed begins.
+	nextHandIn atomic.Int64
+	onClosed   func(*node)
 }
 
 type watchedConn struct {
@@ -166,6 +169,9 @@ func (n *node) translate(ctx context.Context, err error, wasSent bool) *fault.Er
 }
 
 func (n *node) note(e *fault.Error) {
+	if fault.Has(e, fault.Closed) {
+		n.onClosed(n)
+	}
 	// Every other node would give the same answer about a rate, a full room or the leader's disk.
 	if fault.IsTransient(e) && e.Code != fault.RateLimited && e.Code != fault.DiskFull {
 		n.failed.Store(int64(time.Since(epoch)))
@@ -174,9 +180,12 @@ func (n *node) note(e *fault.Error) {
 
 // Failure converts an error as nodes report it. cause is empty if the node has named none.
 func Failure(code, cause, message, outcome string) *fault.Error {
-	e := fault.New(fault.Code(code), "%s", message)
-	if fault.Cause(cause) == fault.TooManyConnections {
+	e := fault.Name(fault.New(fault.Code(code), "%s", message), fault.Cause(cause))
+	switch fault.Cause(cause) {
+	case fault.TooManyConnections:
 		e.Remedy = "raise `limits.user_connections` in the nodes' configuration, or run fewer processes as this user"
+	case fault.Closed:
+		e.Remedy = "wait until the operator has opened the cluster, then retry"
 	}
 	if outcome == "unknown" {
 		return fault.Uncertain(e)
