@@ -29,6 +29,9 @@ breaking:
     RPC_NO_DELETE: &removed
       - proto/proto/unibus/v1/cluster.proto
       - proto/proto/unibus/v1/policy.proto
+      - proto/proto/unibus/v1/restore.proto
+      - proto/proto/unibus/v1/trust.proto
+      - proto/proto/unibus/v1/user.proto
     MESSAGE_NO_DELETE: *removed
     SERVICE_NO_DELETE: *removed
     # Room.id_window_ms has the number of ids_reach_ms, from which the last release's gate reads the same time.

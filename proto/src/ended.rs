@@ -1,5 +1,5 @@
-//! The set of ended keys. It only grows, so two sets merge in any order. Clients keep it in memory, in their key store
-//! and in credential bundles, so that a node cannot hide an end that they have learnt.
+//! The set of ended keys. It only grows, so two sets merge in any order. Clients keep it in memory and in their key
+//! store, so that a node cannot hide an end that they have learnt.
 
 use std::collections::BTreeMap;
 
@@ -121,15 +121,14 @@ impl EndedKeys {
         other.0.iter().fold(false, |has_changed, (id, end)| self.insert(*id, *end) | has_changed)
     }
 
-    /// Returns a copy without the ends for which `is_left_out` returns true.
-    #[must_use]
-    pub fn without(&self, is_left_out: impl Fn(KeyId, End) -> bool) -> Self {
-        Self(self.0.iter().map(|(id, end)| (*id, *end)).filter(|(id, end)| !is_left_out(*id, *end)).collect())
-    }
-
     /// Returns the [marks](End::mark) of all ends.
     pub fn marks(&self) -> impl Iterator<Item = u64> {
         self.0.iter().map(|(id, end)| end.mark(*id))
+    }
+
+    /// Returns the ids of the keys that [have ended](Self::has_ended).
+    pub fn ended_ids(&self) -> impl Iterator<Item = KeyId> {
+        self.0.iter().filter(|(_, end)| end.ends_access()).map(|(id, _)| *id)
     }
 
     /// Returns whether no key is known to have ended.

@@ -17,6 +17,7 @@
 //! - [`state`]: the signatures of keys, locks and schedules; [`timetable`]: the times at which schedules fire;
 //! - [`version`]: the version of this build.
 
+mod access;
 pub mod audit;
 pub mod code;
 pub mod delivery;

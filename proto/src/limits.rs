@@ -178,6 +178,13 @@ pub const REMOVED_ROOM_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time for which the cluster remembers its answer to a request that changes state, so that a retry gets the same
 /// answer.
 pub const REQUEST_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+/// Maximum size of one entry of the access log, in bytes. It has room for about 14,000 kept rooms.
+pub const ACCESS_ENTRY_BYTES_MAX: usize = 256 << 10;
+/// Size at which a page of the access log ends, in bytes.
+pub const ACCESS_PAGE_BYTES: usize = 1 << 20;
+/// Maximum total size of the entries of the access log that one user seals without the admin role, in bytes. Every
+/// device reads them.
+pub const ACCESS_OWN_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of certificates in the chain from a user key to the root of trust.
 pub const CERTIFICATE_LINKS_MAX: usize = 8;
 /// Maximum number of certificates per user key. A new certificate replaces those whose rights it includes.

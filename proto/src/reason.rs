@@ -91,13 +91,21 @@ reasons! {
     /// its own spelling.
     OtherContent = OTHER_CONTENT,
         "; use another id, or keep_first (keepFirst in TypeScript) if a repeat may differ and the first one should count";
+    /// The cluster was restored or recovered, and serves nobody until its operator opens it with `unibusctl trust open`.
+    Closed = CLOSED, "the cluster is closed after a restore";
 }
 
 impl Reason {
     /// The causes that nodes report. Clients detect the others themselves.
     #[doc(hidden)]
-    pub const OF_NODES: [Self; 5] =
-        [Self::PlaintextForbidden, Self::RoomFull, Self::TooManyRooms, Self::TooManyIds, Self::TooManyConnections];
+    pub const OF_NODES: [Self; 6] = [
+        Self::PlaintextForbidden,
+        Self::RoomFull,
+        Self::TooManyRooms,
+        Self::TooManyIds,
+        Self::TooManyConnections,
+        Self::Closed,
+    ];
 
     /// Returns the cause with this name, or `None` for one that this version does not know.
     #[doc(hidden)]
@@ -200,6 +208,7 @@ mod tests {
             "TOO_MANY_ROOMS the quota for each user is",
             "TOO_MANY_IDS remembers the maximum number of message ids",
             "TOO_MANY_CONNECTIONS connections to this node, which is the limit per user",
+            "CLOSED the cluster is closed after a restore",
             "PARTS_LOST the room no longer has all its parts",
         ];
         assert_eq!(of_nodes.map(|it| format!("{} {}", it.name(), it.phrase())).collect::<Vec<_>>(), expected);

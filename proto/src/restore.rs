@@ -1,15 +1,21 @@
-//! Proofs of a restore. The cluster's client certificate authority signs a *notice* that confirms a restore. An
-//! authority that a restore has created also carries a *mark* in its certificate.
+//! Proofs of a restore. The cluster's client certificate authority signs the calls that open a restored cluster, and the
+//! *notice* that confirms the restore. An authority that a restore has created also carries a *mark* in its certificate.
 
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, UnparsedPublicKey};
 
 use crate::id::ClusterId;
-use crate::v1::RestoreNotice;
+use crate::signed::{Document, sha256};
+use crate::v1::{InspectClosedRequest, Journal, OpenRequest, RestoreNotice};
+
+/// Maximum size of a journal that a device hands in, in bytes. A node keeps many of them in memory.
+pub const HANDED_IN_BYTES_MAX: usize = 1 << 20;
 
 /// Prefix of the signed bytes of a restore notice. The same key signs certificates, which start with the byte 0x30, so
 /// a notice and a certificate cannot be confused.
 const NOTICE_PREFIX: &[u8] = b"unibus/restore-notice/v1\0";
+const QUERY_PREFIX: &[u8] = b"unibus/closed-query/v1\0";
+const STEP_PREFIX: &[u8] = b"unibus/opening-step/v1\0";
 /// Size of an uncompressed P-256 point, in bytes. A certificate's public key ends with this point.
 const P256_POINT_BYTES: usize = 65;
 /// Prefix of the URI in a certificate authority's certificate that lists the ids of the cluster's restores so far.
@@ -19,8 +25,31 @@ impl RestoreNotice {
     /// The bytes that the signatures cover.
     pub fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
         let numbers = [self.history, self.lost_from_ms, self.lost_until_ms].map(u64::to_be_bytes);
-        [NOTICE_PREFIX, &cluster.0, numbers.as_flattened()].concat()
+        let mut bytes = [NOTICE_PREFIX, &cluster.0, numbers.as_flattened()].concat();
+        if let Some(head) = &self.access {
+            bytes.extend(head.height.to_be_bytes());
+            bytes.extend(&head.hash);
+        }
+        bytes
     }
+}
+
+impl InspectClosedRequest {
+    /// The bytes that the signatures cover.
+    pub fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        [QUERY_PREFIX, &cluster.0, &sha256(&self.query)].concat()
+    }
+}
+
+impl OpenRequest {
+    /// The bytes that the signatures cover.
+    pub fn signed_bytes(&self, cluster: ClusterId) -> Vec<u8> {
+        [STEP_PREFIX, &cluster.0, &sha256(&self.step)].concat()
+    }
+}
+
+impl Document for Journal {
+    const TYPE: &'static str = "journal";
 }
 
 /// Signs `message` with a certificate authority's private key (PKCS #8, DER). Returns `None` unless the key is a P-256

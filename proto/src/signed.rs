@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use crate::id::{ClusterId, DeviceId};
 use crate::v1::{
-    Acceptance, DeviceBundle, DeviceList, Invitation, KeyBackup, KeyChange, KeyEnd, Keyring, OneTimeKey,
+    Acceptance, AccessHead, DeviceBundle, DeviceList, Invitation, KeyBackup, KeyChange, KeyEnd, Keyring, OneTimeKey,
     RoomInvitation, RosterEvent, SessionCert, Signature, Signed, TokenClaims, UserCertificate,
 };
 
@@ -58,7 +58,9 @@ impl Document for UserCertificate {
 impl Document for KeyEnd {
     const TYPE: &'static str = "key-end";
 }
-
+impl Document for AccessHead {
+    const TYPE: &'static str = "access-head";
+}
 impl Document for TokenClaims {
     const TYPE: &'static str = "token";
 }

@@ -115,7 +115,10 @@ fn released_files_gain_no_imports() {
     let mut compared = 0;
     for file in files().iter().filter(|file| file.package() == "unibus.v1") {
         let Some(before) = released.iter().find(|before| before.name == file.name) else { continue };
-        let gained: Vec<_> = file.dependency.iter().filter(|import| !before.dependency.contains(import)).collect();
+        // A program has the code of what those imports import, too.
+        let imported = released.iter().filter(|other| before.dependency.iter().any(|name| name == other.name()));
+        let known: Vec<_> = imported.flat_map(|other| &other.dependency).chain(&before.dependency).collect();
+        let gained: Vec<_> = file.dependency.iter().filter(|import| !known.contains(import)).collect();
         assert!(gained.is_empty(), "{} imports {gained:?}", file.name());
         compared += 1;
     }

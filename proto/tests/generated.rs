@@ -30,6 +30,8 @@ const API: &[&str] = &[
     "unibus/v1/spare.proto",
     "unibus/v1/succession.proto",
     "unibus/v1/trust.proto",
+    "unibus/v1/access.proto",
+    "unibus/v1/opening.proto",
 ];
 /// Files that only nodes need.
 const NODES: &[&str] = &["unibus/peer/v1/peer.proto", "unibus/log/v1/log.proto", "unibus/row/v1/row.proto"];

@@ -49,6 +49,11 @@ fn every_kind_of_command() {
             Command::OlderClientSeen(_) => "older-client-seen",
             Command::CertificatePut(_) => "certificate-put",
             Command::KeyEndPut(_) => "key-end-put",
+            Command::AccessAppend(_) => "access-append",
+            Command::AccessEnforce(_) => "access-enforce",
+            Command::DeviceListRestore(_) => "device-list-restore",
+            Command::MemberBar(_) => "member-bar",
+            Command::ClusterOpen(_) => "cluster-open",
             Command::BackupStored(_) => "backup-stored",
             Command::QuotaSet(_) => "quota-set",
             Command::RoomReclaim(_) => "room-reclaim",
@@ -117,7 +122,7 @@ fn every_kind_of_command() {
             &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
         );
     }
-    assert_eq!(ex::commands().len(), 71, "one of each kind");
+    assert_eq!(ex::commands().len(), 76, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -133,7 +138,33 @@ fn fields_of_lock_pauses_and_rewinds() {
 fn rows_of_certificates() {
     let path = v1::CertificatePath { links: vec![examples::certificate_link()], acceptance: Some(Default::default()) };
     check("row-certificates", &row::CertificatesRow { paths: vec![path] });
-    check("row-root", &v1::ClusterRoot { user: "recovery".into(), fingerprint: vec![2; 32].into(), key_ends: 0 });
+    check(
+        "row-root",
+        &v1::ClusterRoot { user: "recovery".into(), fingerprint: vec![2; 32].into(), ..Default::default() },
+    );
+}
+
+#[test]
+fn entries_of_the_access_log() {
+    let id = || vec![bytes::Bytes::from(vec![1; 16])];
+    let key = || bytes::Bytes::from(vec![2; 32]);
+    let bob = || String::from("bob");
+    let grant = Some(v1::Grant { filter: "a.>".into(), rights: vec![v1::Right::Create.into()] });
+    let changes = vec![
+        v1::AccessUser { name: bob(), user_key: key(), is_admin: true, is_revoked: true, kept_rooms: id() }.into(),
+        v1::AccessGrant { principal: bob(), grant, is_removal: true, kept_rooms: id() }.into(),
+        v1::AccessDevice { user: bob(), device_ids: id(), kept_rooms: id() }.into(),
+        v1::AccessInvite { user: bob(), key_fingerprint: key(), expires_ms: ex::AT }.into(),
+        v1::AccessWithdraw { user: bob() }.into(),
+        v1::AccessAccept { user: bob(), user_key: key() }.into(),
+        v1::AccessRoom { subject: "a".into(), creation_hash: key(), is_only_genuine: true }.into(),
+        v1::AccessRoot { user: bob(), is_spare_admin: true }.into(),
+        v1::AccessEnded { key_ids: id() }.into(),
+    ];
+    let signer_device = id().remove(0);
+    check("document-access-entry", &v1::AccessEntry { created_ms: ex::AT, signer: bob(), changes, signer_device });
+    let head = Some(v1::AccessHead { height: 7, hash: key() });
+    check("known-access-head", &v1::KnownAccessHead { head, learnt_ms: ex::AT, history: 3 });
 }
 
 #[test]
@@ -154,6 +185,44 @@ fn fields_of_ended_keys() {
     check("key-backup-revoked", &v1::KeyBackup { revoked_devices: Some(0), ..Default::default() });
     let put = log::CertificatePut { ending_key_ids: ids, subject: "a".into(), ..Default::default() };
     check("certificate-put-ending", &put);
+}
+
+#[test]
+fn fields_of_the_access_log() {
+    let record = Some(ex::access_record());
+    check("invitation-put-record", &log::InvitationPut { record: record.clone(), ..Default::default() });
+    check("invitation-accept-record", &log::InvitationAccept { record: record.clone(), ..Default::default() });
+    check("access-changed-device-end", &log::AccessChanged { device_end_version: 7, ..Default::default() });
+    check("row-access-device-end", &row::AccessRow { device_end_version: 7, ..Default::default() });
+    check("row-user-rekeying", &row::UserRow { user: None, status_after_rekey: 1, self_sealed_bytes: 300 });
+    check("row-access-record", &row::AccessRecordRow { record, hash: ex::hash(3) });
+    check("row-access-head", &v1::AccessHead { height: 7, hash: ex::hash(3) });
+    check("row-logged-root", &row::LoggedRoot { user: "bob".into(), fingerprint: ex::hash(3), is_spare_admin: true });
+    check("row-logged-user", &row::LoggedUser { user_key: ex::hash(9), is_admin: true, is_revoked: true });
+    check("row-logged-key", &row::LoggedKey { user: "bob".into(), has_ended: true, accepted_by: ex::id(2) });
+    let invitation = row::LoggedInvitation {
+        key_fingerprint: ex::hash(3),
+        signer: "alice".into(),
+        signer_key: ex::id(1),
+        signer_device: ex::id(2),
+    };
+    check("row-logged-invitation", &invitation);
+}
+
+#[test]
+fn fields_of_closed_restores() {
+    check("recovery-closed", &log::Recovery { is_closed: true, lost_from_ms: ex::AT, ..Default::default() });
+    let restore = row::RestoreRow {
+        is_closed: true,
+        lost_from_ms: 5,
+        access_height: 6,
+        entries_from_ms: 7,
+        ..Default::default()
+    };
+    let access = Some(v1::AccessHead { height: 7, hash: ex::hash(3) });
+    check("restore-notice-access", &v1::RestoreNotice { access, ..Default::default() });
+    check("row-restore-closed", &restore);
+    check("row-member-barred", &row::MemberRow { barred_to: Some(0), ..Default::default() });
 }
 
 #[test]
@@ -185,10 +254,10 @@ fn fields_of_restores() {
     let notice = Some(ex::restore_notice());
     check(
         "recovery-with-notice",
-        &log::Recovery { node_id: 1, nodes: vec![], history: ex::AT, notice: notice.clone(), revisions_from: 0 },
+        &log::Recovery { node_id: 1, history: ex::AT, notice: notice.clone(), ..Default::default() },
     );
     check("consumer-ack-history", &log::ConsumerAck { history: Some(0), ..ex::consumers::failed() });
-    let restores = vec![row::RestoreRow { history: ex::AT, at_ms: ex::AT + 1, notice }];
+    let restores = vec![row::RestoreRow { history: ex::AT, at_ms: ex::AT + 1, notice, ..Default::default() }];
     check("row-group-restores", &row::GroupRow { restores, ..row::GroupRow::default() });
     check("row-mailbox-taken", &row::MailboxRow { last_sequence: 7_000, letters: 2, bytes: 30, taken: Some(5) });
 }
@@ -210,7 +279,7 @@ fn fields_of_level_5() {
     check("row-room-closed", &row::RoomRow { purged_below: 3, closed_ms: ex::AT, ..ex::room_row() });
     check("row-access-rekeyed", &row::AccessRow { user_key: ex::hash(9), ..ex::access_row() });
     let user = v1::User { key_change: Some(ex::key_change_proof()), ..ex::user() };
-    check("row-user-rekeyed", &row::UserRow { user: Some(user) });
+    check("row-user-rekeyed", &row::UserRow { user: Some(user), ..Default::default() });
 }
 
 #[test]
@@ -371,6 +440,7 @@ fn every_kind_of_reply() {
         let name = match &reply {
             Reply::Rejected(_) => "rejected",
             Reply::Done(_) => "done",
+            Reply::Access(_) => "access",
             Reply::User(_) => "user",
             Reply::Room(_) => "room",
             Reply::Roster(_) => "roster",
@@ -389,7 +459,7 @@ fn every_kind_of_reply() {
         };
         check(&format!("reply-{name}"), &log::Reply { at_ms: ex::AT, reply: Some(reply) });
     }
-    assert_eq!(ex::replies().len(), 17, "one of each kind");
+    assert_eq!(ex::replies().len(), 18, "one of each kind");
 }
 
 #[test]
@@ -412,7 +482,7 @@ fn every_row() {
     check("row-node", &row::NodeRow { node: Some(ex::node()), ..row::NodeRow::default() });
     check("row-node-state", &ex::node_row());
     check("row-node-spares", &row::NodeRow { spares: vec![ex::spare()], expects_spares: true, ..Default::default() });
-    check("row-user", &row::UserRow { user: Some(ex::user()) });
+    check("row-user", &row::UserRow { user: Some(ex::user()), ..Default::default() });
     check("row-directory", &ex::directory_row());
     check("row-subject", &row::SubjectRow { room_id: ex::id(2) });
     check("row-request", &ex::request_row());

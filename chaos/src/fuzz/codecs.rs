@@ -8,11 +8,12 @@ use unibus_broker::cluster::peer::frame::FrameDecoder;
 use unibus_proto::delivery::{cut_chunk, entry_at, sequence_of};
 use unibus_proto::v1::{
     AppendRosterRequest, CreateRoomRequest, Delivery, DeliveryBatch, DeviceBundle, DeviceList, GetCertificatesResponse,
-    PublishRequest, RosterEvent, Signed, SubscribeRequest, TokenClaims,
+    PublishRequest, ReadAccessResponse, RosterEvent, Signed, SubscribeRequest, TokenClaims,
 };
 use unibus_proto::{log, peer};
 use unibus_raft_store::codec;
 use unibus_raft_store::wal::frame;
+use unibus_trust::access::{AccessLog, Memory, Seals};
 use unibus_trust::verify_certificates;
 
 use super::CLUSTER;
@@ -108,6 +109,21 @@ pub fn certificate_paths(bytes: &[u8]) {
         assert!(verify_certificates(CLUSTER, &root.map(|byte| !byte), key, &paths).is_err());
         assert!(verify_certificates(CLUSTER, root, &key.map(|byte| !byte), &paths).is_err());
     }
+}
+
+/// The fingerprint of an anchor, then a brief page of the access log. A refused page changes nothing, and a taken one can
+/// be applied again. Seals before the anchor are not checked, so the input reaches every rule.
+pub fn access_page(bytes: &[u8]) {
+    let Some((anchor, answer)) = bytes.split_first_chunk::<32>() else { return };
+    let Ok(ReadAccessResponse { records, .. }) = ReadAccessResponse::decode(answer) else { return };
+    let empty = AccessLog::new(CLUSTER, Some(*anchor), Memory::default());
+    let mut log = empty.clone();
+    match log.take(records, Seals::Brief) {
+        Ok(()) => assert_eq!(log.history().last().map(|step| step.head).unwrap_or_default(), log.head()),
+        Err(_) => assert_eq!(log.head(), empty.head()),
+    }
+    let begun = log.prefix(1);
+    begun.repeat(&log.losses(&begun));
 }
 
 /// Asserts that a message that decodes survives a round trip.

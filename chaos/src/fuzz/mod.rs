@@ -18,7 +18,8 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub type Target = fn(&[u8]);
 
 /// Every target, by name.
-pub const TARGETS: [(&str, Target); 13] = [
+pub const TARGETS: [(&str, Target); 14] = [
+    ("access-page", codecs::access_page),
     ("certificate", texts::certificate),
     ("certificate-paths", codecs::certificate_paths),
     ("config", texts::config),

@@ -12,7 +12,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 112, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 112, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170, 180, 181, 182, 183, 184"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -126,7 +126,7 @@ pub mod proposal {
         /// also in each shard, after meta: the rules of that level hold for the shard's later entries.
         #[prost(message, tag = "38")]
         FeatureLevel(super::FeatureLevel),
-        /// meta: replaces a user's key. Known from level 5 on.
+        /// meta: replaces a user's key. Only old logs have it.
         #[prost(message, tag = "39")]
         UserRekey(super::UserRekey),
         /// meta: deletes a removed room from the directory, and frees its subject; then shard: notes that this was done.
@@ -160,7 +160,7 @@ pub mod proposal {
         /// shard: erases one message, and begins a wipe. Known from level 9 on.
         #[prost(message, tag = "48")]
         MessageErase(super::MessageErase),
-        /// meta: stores the signed notice of a restore. Known from level 9 on.
+        /// meta: stores the signed notice of a restore. Only old logs have it.
         #[prost(message, tag = "50")]
         RestoreNoticePut(super::RestoreNoticePut),
         /// meta: replaces the cluster's policy. Known from level 11 on.
@@ -190,7 +190,7 @@ pub mod proposal {
         /// meta, level 13: changes one quota.
         #[prost(message, tag = "64")]
         QuotaSet(super::QuotaSet),
-        /// meta, level 13: stores the certificate of a user's key.
+        /// meta, level 13: stores the certificate of a user's key. Only old logs have it.
         #[prost(message, tag = "100")]
         CertificatePut(super::CertificatePut),
         /// meta, level 13: records a purge by an admin of the cluster in the audit log; then shard: deletes the entries.
@@ -235,9 +235,24 @@ pub mod proposal {
         /// meta, level 14: records a sign-in with an older client.
         #[prost(message, tag = "161")]
         OlderClientSeen(super::OlderClientSeen),
-        /// meta, level 14: stores the end of a key.
+        /// meta, level 14: stores the end of a key. Only old logs have it.
         #[prost(message, tag = "170")]
         KeyEndPut(super::KeyEndPut),
+        /// meta, level 15: appends records to the access log, and derives users, grants and invitations from them.
+        #[prost(message, tag = "180")]
+        AccessAppend(super::AccessAppend),
+        /// meta of a closed cluster, level 15: takes access away without an entry in the access log.
+        #[prost(message, tag = "181")]
+        AccessEnforce(super::AccessEnforce),
+        /// shard of the user, level 15: stores a device list that a restore has lost.
+        #[prost(message, tag = "182")]
+        DeviceListRestore(super::DeviceListRestore),
+        /// shard, level 15: enforces a removal or demotion of a member that a restore has lost.
+        #[prost(message, tag = "183")]
+        MemberBar(super::MemberBar),
+        /// each shard and then meta, level 15: opens a cluster that a restore or recovery has closed.
+        #[prost(message, tag = "184")]
+        ClusterOpen(super::ClusterOpen),
     }
 }
 /// A node of the plan.
@@ -395,6 +410,9 @@ pub struct InvitationPut {
     /// The node and device of the request; not part of the request's identity.
     #[prost(string, tag = "5")]
     pub origin: ::prost::alloc::string::String,
+    /// The record with the `Invite` change. Required once the access log has begun.
+    #[prost(message, optional, tag = "6")]
+    pub record: ::core::option::Option<super::super::v1::AccessRecord>,
 }
 /// Deletes an unused invitation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -421,6 +439,9 @@ pub struct InvitationAccept {
     /// The node of the request.
     #[prost(string, tag = "2")]
     pub origin: ::prost::alloc::string::String,
+    /// The record with the `Accept` change. Required once the access log has begun.
+    #[prost(message, optional, tag = "3")]
+    pub record: ::core::option::Option<super::super::v1::AccessRecord>,
 }
 /// Reserves a room.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -757,6 +778,9 @@ pub struct AccessChanged {
     /// True in the shard that has the user's devices, or will have them. Known from level 8 on.
     #[prost(bool, tag = "8")]
     pub is_home: bool,
+    /// For a user: the version with which one of their devices last ended; 0 = none. Known from level 15 on.
+    #[prost(uint64, tag = "9")]
+    pub device_end_version: u64,
 }
 /// Records that every shard has a version of a principal's access.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -879,12 +903,18 @@ pub struct Recovery {
     /// the entry. Otherwise the entry raises the group to level 9, since no node of an earlier version remains.
     #[prost(fixed64, tag = "3")]
     pub history: u64,
-    /// The signed notice, which meta keeps; not set after `unibus-node recover`, which has no authority to sign it.
+    /// The signed notice, which meta keeps. Only old logs have it.
     #[prost(message, optional, tag = "4")]
     pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
     /// A revision that those of the rooms' state continue above; 0 = only above the time of the restore.
     #[prost(uint64, tag = "5")]
     pub revisions_from: u64,
+    /// The group is closed until ClusterOpen. Old logs lack this field.
+    #[prost(bool, tag = "6")]
+    pub is_closed: bool,
+    /// The time from which changes may be lost, milliseconds since the Unix epoch; 0 = from the group's previous entry.
+    #[prost(uint64, tag = "7")]
+    pub lost_from_ms: u64,
 }
 /// Stores the signed notice of a restore.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1139,7 +1169,7 @@ pub struct Reply {
     /// Exactly one.
     #[prost(
         oneof = "reply::Reply",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 20"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 20"
     )]
     pub reply: ::core::option::Option<reply::Reply>,
 }
@@ -1196,6 +1226,9 @@ pub mod reply {
         /// To a ConsumerAck that names a delivery which is over.
         #[prost(message, tag = "17")]
         Settled(super::super::super::v1::AckResponse),
+        /// To AccessAppend and AccessEnforce.
+        #[prost(message, tag = "18")]
+        Access(super::AccessReply),
         /// For each command of the batch, in order.
         #[prost(message, tag = "20")]
         CommandBatch(super::CommandBatchReply),
@@ -1679,5 +1712,83 @@ pub struct NodeHeal {
     pub directory_id: ::prost::bytes::Bytes,
     /// The node that has proposed the command.
     #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// Appends records to the access log: all of them, or none. Records that are stored already are skipped.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessAppend {
+    /// Height of the first record.
+    #[prost(uint64, tag = "1")]
+    pub from_height: u64,
+    /// Consecutive records, each with its seal.
+    #[prost(message, repeated, tag = "2")]
+    pub records: ::prost::alloc::vec::Vec<super::super::v1::AccessRecord>,
+    /// The requesting user, who need not be a signer: a handle, or "local" for the local socket.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The node and device of the request, or the local socket.
+    #[prost(string, tag = "4")]
+    pub origin: ::prost::alloc::string::String,
+    /// True for a step of the opening, which only a closed cluster takes.
+    #[prost(bool, tag = "5")]
+    pub is_opening: bool,
+}
+/// Takes access away in a closed cluster, where no admin's key is at hand to seal an entry.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessEnforce {
+    /// The changes. Whatever would give access, or take it from the root, is ignored.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<super::super::v1::AccessChange>,
+    /// The way by which the request came, for the audit log.
+    #[prost(string, tag = "2")]
+    pub origin: ::prost::alloc::string::String,
+}
+/// The state after a change of access.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessReply {
+    /// Height of the access log.
+    #[prost(uint64, tag = "1")]
+    pub height: u64,
+    /// The users and roles that the changes name and whose access the shards keep, ascending.
+    #[prost(string, repeated, tag = "2")]
+    pub principals: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Replaces a user's device list with one of a higher version, which need not follow it directly.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceListRestore {
+    /// The user's current Ed25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub user_key: ::prost::bytes::Bytes,
+    /// Signed of type "device-list".
+    #[prost(message, optional, tag = "2")]
+    pub device_list: ::core::option::Option<super::super::v1::Signed>,
+    /// The bundles that the list names.
+    #[prost(message, repeated, tag = "3")]
+    pub bundles: ::prost::alloc::vec::Vec<super::super::v1::Signed>,
+}
+/// Lowers the effective role of a member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MemberBar {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// Handle of the member.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The highest role that remains; UNSPECIFIED = none.
+    #[prost(enumeration = "super::super::v1::RoomRole", tag = "3")]
+    pub role: i32,
+    /// Sequence of the event that began the membership. Another membership of the user is not affected.
+    #[prost(uint64, tag = "4")]
+    pub since_sequence: u64,
+}
+/// Opens a closed group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterOpen {
+    /// The notice of the current history. Meta keeps it if it has signatures.
+    #[prost(message, optional, tag = "1")]
+    pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
+    /// The way by which the request came, for the audit log.
+    #[prost(string, tag = "2")]
     pub origin: ::prost::alloc::string::String,
 }

@@ -113,6 +113,18 @@ pub struct RestoreRow {
     /// meta: its signed notice, if it has one.
     #[prost(message, optional, tag = "3")]
     pub notice: ::core::option::Option<super::super::v1::RestoreNotice>,
+    /// The group waits for its opening. Only the last restore counts.
+    #[prost(bool, tag = "4")]
+    pub is_closed: bool,
+    /// The time from which changes may be lost, milliseconds since the Unix epoch; 0 if the restore closed nothing.
+    #[prost(uint64, tag = "5")]
+    pub lost_from_ms: u64,
+    /// meta: height of the access log at the opening.
+    #[prost(uint64, tag = "6")]
+    pub access_height: u64,
+    /// meta: the next entry of the access log must not be older than this time; 0 before the opening.
+    #[prost(uint64, tag = "7")]
+    pub entries_from_ms: u64,
 }
 /// meta: the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -176,6 +188,12 @@ pub struct UserRow {
     /// The user's state.
     #[prost(message, optional, tag = "1")]
     pub user: ::core::option::Option<super::super::v1::User>,
+    /// The status that the user gets once every shard knows the new key; UNSPECIFIED unless a rekey is under way.
+    #[prost(enumeration = "super::super::v1::UserStatus", tag = "2")]
+    pub status_after_rekey: i32,
+    /// Total size of the records with which the user has ended their own devices.
+    #[prost(uint64, tag = "3")]
+    pub self_sealed_bytes: u64,
 }
 /// The access of a principal beyond room membership. By principal: in meta as it was granted, in each shard as the
 /// shard was told.
@@ -199,6 +217,9 @@ pub struct AccessRow {
     /// For a user whose key was replaced: the current Ed25519 key (32 bytes).
     #[prost(bytes = "bytes", tag = "6")]
     pub user_key: ::prost::bytes::Bytes,
+    /// For a user: the version with which one of their devices last ended; 0 = none.
+    #[prost(uint64, tag = "7")]
+    pub device_end_version: u64,
 }
 /// meta: a room of the directory.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -568,6 +589,9 @@ pub struct MemberRow {
     /// Log time at which the member was last given all keyrings of the room; 0 = never.
     #[prost(uint64, tag = "5")]
     pub all_history_ms: u64,
+    /// The highest effective role, since a restore has lost a removal (UNSPECIFIED) or a demotion. Not set = no bar.
+    #[prost(enumeration = "super::super::v1::RoomRole", optional, tag = "6")]
+    pub barred_to: ::core::option::Option<i32>,
 }
 /// shard: a roster event, by room and height.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1370,4 +1394,69 @@ pub struct CertificatesRow {
     /// In the order of their arrival. The path of an unused invitation has no acceptance yet.
     #[prost(message, repeated, tag = "1")]
     pub paths: ::prost::alloc::vec::Vec<super::super::v1::CertificatePath>,
+}
+/// meta: a user as the access log states it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoggedUser {
+    /// The current Ed25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub user_key: ::prost::bytes::Bytes,
+    /// The user has the admin role.
+    #[prost(bool, tag = "2")]
+    pub is_admin: bool,
+    /// The user is revoked.
+    #[prost(bool, tag = "3")]
+    pub is_revoked: bool,
+}
+/// meta: a key or device that the access log has named. No such key can be given to anybody again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoggedKey {
+    /// Handle of the user whose key it is or was; empty for all other keys, and for devices.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The key has ended for good.
+    #[prost(bool, tag = "2")]
+    pub has_ended: bool,
+    /// For an accepted invitation: the id of the user key that accepted it (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub accepted_by: ::prost::bytes::Bytes,
+}
+/// meta: an invitation that is open in the access log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoggedInvitation {
+    /// SHA-256 of the invitation's key (32 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key_fingerprint: ::prost::bytes::Bytes,
+    /// Handle of the admin who sealed it.
+    #[prost(string, tag = "2")]
+    pub signer: ::prost::alloc::string::String,
+    /// The id of that admin's key (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub signer_key: ::prost::bytes::Bytes,
+    /// The key id of the sealing device (16 bytes).
+    #[prost(bytes = "bytes", tag = "4")]
+    pub signer_device: ::prost::bytes::Bytes,
+}
+/// meta: the root that the access log names.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoggedRoot {
+    /// Handle of its user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// SHA-256 of its key (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub fingerprint: ::prost::bytes::Bytes,
+    /// Clients add the user as an admin of new rooms.
+    #[prost(bool, tag = "3")]
+    pub is_spare_admin: bool,
+}
+/// A record of the access log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessRecordRow {
+    /// The record, with its seal.
+    #[prost(message, optional, tag = "1")]
+    pub record: ::core::option::Option<super::super::v1::AccessRecord>,
+    /// The hash of the log up to this record (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub hash: ::prost::bytes::Bytes,
 }

@@ -14,7 +14,7 @@ pub struct Signature {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Signed {
     /// "device-bundle", "device-list", "roster-event", "one-time-key", "session-cert", "key-backup", "key-change",
-    /// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end" or "token".
+    /// "keyring", "invitation", "room-invitation", "acceptance", "user-certificate", "key-end", "access-head" or "token".
     #[prost(string, tag = "1")]
     pub r#type: ::prost::alloc::string::String,
     /// The encoded document of that type.
@@ -368,6 +368,29 @@ pub struct KeyChange {
     #[prost(uint64, tag = "6")]
     pub created_ms: u64,
 }
+/// Payload of a Signed of type "access-head": a place in the access log (see AccessService).
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessHead {
+    /// Number of entries up to this place.
+    #[prost(uint64, tag = "1")]
+    pub height: u64,
+    /// SHA-256(hash of the height before || AccessRecord.entry). The hash of height 0 is 32 zero bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub hash: ::prost::bytes::Bytes,
+}
+/// A head of the access log that a device has verified, and hands on with credentials.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KnownAccessHead {
+    /// The head.
+    #[prost(message, optional, tag = "1")]
+    pub head: ::core::option::Option<AccessHead>,
+    /// Time at which a device first saw it, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub learnt_ms: u64,
+    /// The cluster's history in which it was last seen (see RestoreService).
+    #[prost(fixed64, tag = "3")]
+    pub history: u64,
+}
 /// The kind of user of a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -613,6 +636,9 @@ pub struct SignInResponse {
     /// The lowest TokenClaims.client_level that can read rooms with keyrings, and so the one for which publishers encrypt.
     #[prost(uint32, tag = "4")]
     pub oldest_client_level: u32,
+    /// The cluster's history (see RestoreService), by which a device learns that it may have changes to repeat.
+    #[prost(fixed64, tag = "5")]
+    pub history: u64,
 }
 /// Asks for the caller's identity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1329,9 +1355,12 @@ pub struct ReadRosterResponse {
     /// The cluster's history (see RestoreService). Pages of different histories do not continue each other.
     #[prost(fixed64, tag = "5")]
     pub history: u64,
-    /// See ClusterRoot.key_ends. A client that finds another value than before asks for the ends that it lacks.
+    /// See ClusterRoot.key_ends.
     #[prost(fixed64, tag = "6")]
     pub key_ends: u64,
+    /// See ClusterRoot.access.
+    #[prost(message, optional, tag = "7")]
+    pub access: ::core::option::Option<AccessHead>,
 }
 /// An epoch that began without a roster event: a member, or a device of a member, was revoked in the cluster. In a room
 /// with keyrings, every other change of a member's devices or status begins one too. Nodes report it unsigned; an
@@ -2197,7 +2226,7 @@ pub struct User {
     /// Time at which the user was added, milliseconds since the Unix epoch, log time.
     #[prost(uint64, tag = "5")]
     pub created_ms: u64,
-    /// The last change of the user's key; not set if it is the one that the user was added with.
+    /// The last change of the user's key before the access log began, if that key is still the user's.
     #[prost(message, optional, tag = "6")]
     pub key_change: ::core::option::Option<KeyChangeProof>,
 }
@@ -2343,26 +2372,6 @@ pub struct ReinstateUserResponse {
     #[prost(string, repeated, tag = "2")]
     pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Replaces a user's key.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RekeyUserRequest {
-    /// 16 random bytes; a repeated id gets the same answer.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// The change, signed by the caller's device.
-    #[prost(message, optional, tag = "2")]
-    pub change: ::core::option::Option<KeyChangeProof>,
-}
-/// The user after the change.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RekeyUserResponse {
-    /// The user.
-    #[prost(message, optional, tag = "1")]
-    pub user: ::core::option::Option<User>,
-    /// Nodes, shards and rooms where the change does not hold yet, in words; empty if it holds everywhere.
-    #[prost(string, repeated, tag = "2")]
-    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
 /// A user's role in the cluster. It gives no right to read rooms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2441,7 +2450,9 @@ pub mod user_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket.
+    /// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket. Once the access log
+    /// has begun, users change through AccessService, and the calls that change them here fail with VERSION_SKEW. Only the
+    /// local socket can still add an admin.
     #[derive(Debug, Clone)]
     pub struct UserServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2663,33 +2674,6 @@ pub mod user_service_client {
                 .insert(GrpcMethod::new("unibus.v1.UserService", "ReinstateUser"));
             self.inner.unary(req, path, codec).await
         }
-        /// Replaces a user's lost or stolen key. All devices of the old key lose access, also on open streams; the user
-        /// signs in with the new one, even after a revocation. Returns once that holds everywhere, or names the places
-        /// where it does not. Must be signed by an admin: the local socket has no key.
-        pub async fn rekey_user(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RekeyUserRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RekeyUserResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.UserService/RekeyUser",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.UserService", "RekeyUser"));
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -2750,18 +2734,10 @@ pub mod user_service_server {
             tonic::Response<super::ReinstateUserResponse>,
             tonic::Status,
         >;
-        /// Replaces a user's lost or stolen key. All devices of the old key lose access, also on open streams; the user
-        /// signs in with the new one, even after a revocation. Returns once that holds everywhere, or names the places
-        /// where it does not. Must be signed by an admin: the local socket has no key.
-        async fn rekey_user(
-            &self,
-            request: tonic::Request<super::RekeyUserRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::RekeyUserResponse>,
-            tonic::Status,
-        >;
     }
-    /// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket.
+    /// The cluster's users: an allowlist. Changing it needs the cluster's admin role, or the local socket. Once the access log
+    /// has begun, users change through AccessService, and the calls that change them here fail with VERSION_SKEW. Only the
+    /// local socket can still add an admin.
     #[derive(Debug)]
     pub struct UserServiceServer<T> {
         inner: Arc<T>,
@@ -3108,51 +3084,6 @@ pub mod user_service_server {
                     };
                     Box::pin(fut)
                 }
-                "/unibus.v1.UserService/RekeyUser" => {
-                    #[allow(non_camel_case_types)]
-                    struct RekeyUserSvc<T: UserService>(pub Arc<T>);
-                    impl<
-                        T: UserService,
-                    > tonic::server::UnaryService<super::RekeyUserRequest>
-                    for RekeyUserSvc<T> {
-                        type Response = super::RekeyUserResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RekeyUserRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as UserService>::rekey_user(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RekeyUserSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -3364,7 +3295,8 @@ pub mod grant_service_client {
     use tonic::codegen::http::Uri;
     /// Rights beyond room membership: on every plaintext room whose subject matches a filter, for a user or for all users
     /// with a cluster role. A user may do only what a room's roster or a grant allows. Changing grants needs the cluster's
-    /// admin role, or the local socket.
+    /// admin role, or the local socket. Once the access log has begun, grants change through AccessService, and AddGrant and
+    /// RemoveGrant fail with VERSION_SKEW.
     ///
     /// A principal is a user's handle, or "@member" or "@admin" for all users with that role. "@member" and "@admin" may
     /// create rooms (`create` on `>`) until their grants are changed.
@@ -3590,7 +3522,8 @@ pub mod grant_service_server {
     }
     /// Rights beyond room membership: on every plaintext room whose subject matches a filter, for a user or for all users
     /// with a cluster role. A user may do only what a room's roster or a grant allows. Changing grants needs the cluster's
-    /// admin role, or the local socket.
+    /// admin role, or the local socket. Once the access log has begun, grants change through AccessService, and AddGrant and
+    /// RemoveGrant fail with VERSION_SKEW.
     ///
     /// A principal is a user's handle, or "@member" or "@admin" for all users with that role. "@member" and "@admin" may
     /// create rooms (`create` on `>`) until their grants are changed.
@@ -4015,7 +3948,8 @@ pub mod device_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Publishes the next version of the caller's device list.
+        /// Publishes the next version of the caller's device list. Once the access log has begun, it must have ended each device
+        /// that the list newly revokes (VERSION_SKEW).
         pub async fn publish_device_list(
             &mut self,
             request: impl tonic::IntoRequest<super::PublishDeviceListRequest>,
@@ -4081,7 +4015,8 @@ pub mod device_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with DeviceServiceServer.
     #[async_trait]
     pub trait DeviceService: std::marker::Send + std::marker::Sync + 'static {
-        /// Publishes the next version of the caller's device list.
+        /// Publishes the next version of the caller's device list. Once the access log has begun, it must have ended each device
+        /// that the list newly revokes (VERSION_SKEW).
         async fn publish_device_list(
             &self,
             request: tonic::Request<super::PublishDeviceListRequest>,
@@ -11021,6 +10956,9 @@ pub struct GetStatusResponse {
     /// The cluster's policy, as the answering node knows it; not set if it was never changed.
     #[prost(message, optional, tag = "14")]
     pub policy: ::core::option::Option<ClusterPolicy>,
+    /// The cluster was restored or recovered, and has not been opened yet. Only the local socket can ask then.
+    #[prost(bool, tag = "15")]
+    pub is_closed: bool,
 }
 /// The rules that hold for all rooms of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13279,9 +13217,13 @@ pub struct RestoreNotice {
     #[prost(uint64, tag = "3")]
     pub lost_until_ms: u64,
     /// One signature for each generation of the authority: ECDSA with P-256 and SHA-256, in ASN.1, over
-    /// "unibus/restore-notice/v1\0", the cluster's id, and the three numbers above as 8 bytes each, big-endian.
+    /// "unibus/restore-notice/v1\0", the cluster's id, and the three numbers above as 8 bytes each, big-endian. If `access`
+    /// is set, its height follows in the same form, and then its hash.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The head of the access log at the opening, from which the log goes on. Not set if the cluster had no log.
+    #[prost(message, optional, tag = "5")]
+    pub access: ::core::option::Option<AccessHead>,
 }
 /// Requests the cut of a room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13320,20 +13262,10 @@ pub struct ListRestoresResponse {
     /// The current history.
     #[prost(fixed64, tag = "1")]
     pub history: u64,
-    /// The notices of those restores that have one, oldest first. Nodes do not verify them.
+    /// The notices of those restores that have one, oldest first.
     #[prost(message, repeated, tag = "2")]
     pub notices: ::prost::alloc::vec::Vec<RestoreNotice>,
 }
-/// Stores a notice.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutRestoreNoticeRequest {
-    /// The notice.
-    #[prost(message, optional, tag = "1")]
-    pub notice: ::core::option::Option<RestoreNotice>,
-}
-/// Done.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutRestoreNoticeResponse {}
 /// A consumer of a backup.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SavedConsumer {
@@ -13712,32 +13644,6 @@ pub mod restore_service_client {
                 .insert(GrpcMethod::new("unibus.v1.RestoreService", "ListRestores"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
-        /// to repeat.
-        pub async fn put_restore_notice(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PutRestoreNoticeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutRestoreNoticeResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.RestoreService/PutRestoreNotice",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.RestoreService", "PutRestoreNotice"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
         /// of the room. A consumer is restored only once, so each step is safe to repeat.
         pub async fn restore_consumer(
@@ -13817,15 +13723,6 @@ pub mod restore_service_server {
             request: tonic::Request<super::ListRestoresRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRestoresResponse>,
-            tonic::Status,
-        >;
-        /// Stores the notice of a restore, in place of an earlier notice of the same one. Only for admins of the cluster. Safe
-        /// to repeat.
-        async fn put_restore_notice(
-            &self,
-            request: tonic::Request<super::PutRestoreNoticeRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutRestoreNoticeResponse>,
             tonic::Status,
         >;
         /// Gives the copy of a room a consumer that the original had, for a user who need not be a member yet. Only for admins
@@ -14017,52 +13914,6 @@ pub mod restore_service_server {
                     };
                     Box::pin(fut)
                 }
-                "/unibus.v1.RestoreService/PutRestoreNotice" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutRestoreNoticeSvc<T: RestoreService>(pub Arc<T>);
-                    impl<
-                        T: RestoreService,
-                    > tonic::server::UnaryService<super::PutRestoreNoticeRequest>
-                    for PutRestoreNoticeSvc<T> {
-                        type Response = super::PutRestoreNoticeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutRestoreNoticeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RestoreService>::put_restore_notice(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutRestoreNoticeSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/unibus.v1.RestoreService/RestoreConsumer" => {
                     #[allow(non_camel_case_types)]
                     struct RestoreConsumerSvc<T: RestoreService>(pub Arc<T>);
@@ -14215,6 +14066,9 @@ pub struct Invitation {
     /// SHA-256 of the key of the admin's root (32 bytes), which the invitee adopts; empty if the admin has none.
     #[prost(bytes = "bytes", tag = "6")]
     pub root: ::prost::bytes::Bytes,
+    /// The admin's head of the access log, which the invitee adopts.
+    #[prost(message, optional, tag = "7")]
+    pub access: ::core::option::Option<KnownAccessHead>,
 }
 /// Payload of a Signed of type "acceptance": signed by the invitation's key and by the new user key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -14254,6 +14108,10 @@ pub struct CreateInvitationRequest {
     /// Proof that the signing device belongs to the caller.
     #[prost(message, optional, tag = "3")]
     pub actor: ::core::option::Option<ActorProof>,
+    /// An encoded AccessRecord: the next one of the access log, with the AccessInvite of this invitation. Its seal names its
+    /// height. Both are stored in one step.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub record: ::prost::bytes::Bytes,
 }
 /// The invitation is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -14327,10 +14185,19 @@ pub struct AcceptInvitationRequest {
     /// Signed of type "acceptance".
     #[prost(message, optional, tag = "1")]
     pub acceptance: ::core::option::Option<Signed>,
+    /// An encoded AccessRecord: the next one of the access log, with the AccessAccept. An invitee does not know the head at
+    /// first, and seals the record for height 1.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub record: ::prost::bytes::Bytes,
 }
-/// The user exists.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AcceptInvitationResponse {}
+/// The outcome of an acceptance.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcceptInvitationResponse {
+    /// Not set if the user exists now. Otherwise the record does not follow this head of the access log, and nothing was
+    /// stored: seal it again, and repeat the call.
+    #[prost(message, optional, tag = "1")]
+    pub retry_after: ::core::option::Option<AccessHead>,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod invitation_service_client {
@@ -14494,7 +14361,7 @@ pub mod invitation_service_client {
                 .insert(GrpcMethod::new("unibus.v1.InvitationService", "GetInvitation"));
             self.inner.unary(req, path, codec).await
         }
-        /// Deletes an unused invitation. Admins only.
+        /// Deletes an unused invitation. Admins only. Fails with VERSION_SKEW once the access log has begun (see AccessWithdraw).
         pub async fn withdraw_invitation(
             &mut self,
             request: impl tonic::IntoRequest<super::WithdrawInvitationRequest>,
@@ -14589,7 +14456,7 @@ pub mod invitation_service_server {
             tonic::Response<super::GetInvitationResponse>,
             tonic::Status,
         >;
-        /// Deletes an unused invitation. Admins only.
+        /// Deletes an unused invitation. Admins only. Fails with VERSION_SKEW once the access log has begun (see AccessWithdraw).
         async fn withdraw_invitation(
             &self,
             request: tonic::Request<super::WithdrawInvitationRequest>,
@@ -17286,7 +17153,7 @@ pub mod space_service_server {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttentionItem {
     /// "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed", "quota", "no-admin",
-    /// "no-root", "uncertified", "unended", "no-spare", "bundle" or "held". Later versions may add kinds.
+    /// "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the node, room or user; empty if the item is about the cluster.
@@ -18702,29 +18569,10 @@ pub struct ClusterRoot {
     /// The XOR of the marks of all ends under this root (see ListKeyEndsRequest); 0 if there are none.
     #[prost(fixed64, tag = "3")]
     pub key_ends: u64,
+    /// The head of the access log; not set if the log has not begun. A client that is behind it reads on.
+    #[prost(message, optional, tag = "4")]
+    pub access: ::core::option::Option<AccessHead>,
 }
-/// Stores a certificate.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PutCertificateRequest {
-    /// 16 random bytes; a repeated id gets the same answer.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// The certificate, for an existing room, an invitation's key, or the current key of a user who has the stated rights.
-    #[prost(message, optional, tag = "2")]
-    pub link: ::core::option::Option<CertificateLink>,
-    /// For a new root in a cluster that has one: the fingerprint of that root, whose user can then be revoked.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub replaced_root: ::prost::bytes::Bytes,
-    /// The ids of keys that are about to end (16 bytes each). The stored path avoids them.
-    #[prost(bytes = "bytes", repeated, tag = "4")]
-    pub ending_key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// The subject of the room, if the certificate is for a room and gives no rights.
-    #[prost(string, tag = "5")]
-    pub subject: ::prost::alloc::string::String,
-}
-/// The certificate is stored.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutCertificateResponse {}
 /// Requests the certificates of a key.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetCertificatesRequest {
@@ -18768,39 +18616,6 @@ pub struct GetRoomCreationResponse {
     #[prost(message, optional, tag = "2")]
     pub creator: ::core::option::Option<GetCertificatesResponse>,
 }
-/// Requests a page of uncertified users.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListUncertifiedRequest {
-    /// From the previous page; empty for the first.
-    #[prost(string, tag = "1")]
-    pub page_token: ::prost::alloc::string::String,
-}
-/// A page of uncertified users, which may be empty although more follow.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListUncertifiedResponse {
-    /// For each user, the unsigned certificate that is missing. A person must confirm it before it is signed.
-    #[prost(message, repeated, tag = "1")]
-    pub missing: ::prost::alloc::vec::Vec<UserCertificate>,
-    /// For the next page; empty after the last.
-    #[prost(string, tag = "2")]
-    pub next_page_token: ::prost::alloc::string::String,
-    /// The users of this page who have lost a key, a device, a right or their access, for which no end is stored yet.
-    #[prost(string, repeated, tag = "3")]
-    pub unended: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Stores the end of a key.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PutKeyEndRequest {
-    /// 16 random bytes; a repeated id gets the same answer.
-    #[prost(bytes = "bytes", tag = "1")]
-    pub request_id: ::prost::bytes::Bytes,
-    /// The end and its issuer. The nodes add the path.
-    #[prost(message, optional, tag = "2")]
-    pub proof: ::core::option::Option<KeyEndProof>,
-}
-/// The end is stored.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct PutKeyEndResponse {}
 /// Requests a page of ends.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListKeyEndsRequest {
@@ -18820,39 +18635,6 @@ pub struct ListKeyEndsResponse {
     pub ends: ::prost::alloc::vec::Vec<KeyEndProof>,
     /// For the next page; empty after the last.
     #[prost(string, tag = "2")]
-    pub next_page_token: ::prost::alloc::string::String,
-}
-/// Requests a page of the things that depend on some keys.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeyUsesRequest {
-    /// The ids of the keys, as in KeyEnd.
-    #[prost(bytes = "bytes", repeated, tag = "1")]
-    pub key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// From the previous page; empty for the first.
-    #[prost(string, tag = "2")]
-    pub page_token: ::prost::alloc::string::String,
-    /// True to list `subjects`, and false to list `certified`.
-    #[prost(bool, tag = "3")]
-    pub of_rooms: bool,
-}
-/// The certificates of one key.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CertificatePaths {
-    /// All its paths to the cluster's root.
-    #[prost(message, repeated, tag = "1")]
-    pub paths: ::prost::alloc::vec::Vec<CertificatePath>,
-}
-/// A page of the things that depend on some keys, which may be empty although more follow.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListKeyUsesResponse {
-    /// The certificates of each user, invitation or room that has a path through one of the keys.
-    #[prost(message, repeated, tag = "1")]
-    pub certified: ::prost::alloc::vec::Vec<CertificatePaths>,
-    /// The subjects of the rooms that need a new certificate of their own if the keys end.
-    #[prost(string, repeated, tag = "2")]
-    pub subjects: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// For the next page; empty after the last.
-    #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
 /// The extent to which a key has ended.
@@ -18905,8 +18687,8 @@ pub mod trust_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-    /// Nodes store certificates, but cannot make them.
+    /// The creations of rooms, and the certificates and key ends of versions 0.3 and 0.4. The access log has replaced those
+    /// (see AccessService). They no longer change, and the first entry of the log is made from them.
     #[derive(Debug, Clone)]
     pub struct TrustServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -18976,33 +18758,6 @@ pub mod trust_service_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
-        /// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
-        /// Storing a certificate that says nothing new changes nothing.
-        pub async fn put_certificate(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PutCertificateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutCertificateResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.TrustService/PutCertificate",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.TrustService", "PutCertificate"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
         pub async fn get_certificates(
             &mut self,
@@ -19054,57 +18809,6 @@ pub mod trust_service_client {
                 .insert(GrpcMethod::new("unibus.v1.TrustService", "GetRoomCreation"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
-        pub async fn list_uncertified(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListUncertifiedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListUncertifiedResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.TrustService/ListUncertified",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.TrustService", "ListUncertified"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-        /// without that key. An end that is no later than the stored one changes nothing.
-        pub async fn put_key_end(
-            &mut self,
-            request: impl tonic::IntoRequest<super::PutKeyEndRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutKeyEndResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.TrustService/PutKeyEnd",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.TrustService", "PutKeyEnd"));
-            self.inner.unary(req, path, codec).await
-        }
         /// Returns the ends under the cluster's root that the caller does not know yet, to any user.
         pub async fn list_key_ends(
             &mut self,
@@ -19130,31 +18834,6 @@ pub mod trust_service_client {
                 .insert(GrpcMethod::new("unibus.v1.TrustService", "ListKeyEnds"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the certificates and rooms that depend on some keys. Admins only.
-        pub async fn list_key_uses(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListKeyUsesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyUsesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/unibus.v1.TrustService/ListKeyUses",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("unibus.v1.TrustService", "ListKeyUses"));
-            self.inner.unary(req, path, codec).await
-        }
     }
 }
 /// Generated server implementations.
@@ -19171,16 +18850,6 @@ pub mod trust_service_server {
     /// Generated trait containing gRPC methods that should be implemented for use with TrustServiceServer.
     #[async_trait]
     pub trait TrustService: std::marker::Send + std::marker::Sync + 'static {
-        /// Stores a certificate that the caller has signed. The caller must be an admin, and either the root or certified as
-        /// an admin. A certificate of the caller's own key that names this key as the root makes it the cluster's root.
-        /// Storing a certificate that says nothing new changes nothing.
-        async fn put_certificate(
-            &self,
-            request: tonic::Request<super::PutCertificateRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutCertificateResponse>,
-            tonic::Status,
-        >;
         /// Returns the certificates of a key, to any user. It leaves out the paths through a key that has ended.
         async fn get_certificates(
             &self,
@@ -19198,23 +18867,6 @@ pub mod trust_service_server {
             tonic::Response<super::GetRoomCreationResponse>,
             tonic::Status,
         >;
-        /// Returns the active users whose key or rights the cluster's root has not certified, by handle. Admins only.
-        async fn list_uncertified(
-            &self,
-            request: tonic::Request<super::ListUncertifiedRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListUncertifiedResponse>,
-            tonic::Status,
-        >;
-        /// Stores the end of a key that the caller has signed. The caller must be the root, or an admin who stays certified
-        /// without that key. An end that is no later than the stored one changes nothing.
-        async fn put_key_end(
-            &self,
-            request: tonic::Request<super::PutKeyEndRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::PutKeyEndResponse>,
-            tonic::Status,
-        >;
         /// Returns the ends under the cluster's root that the caller does not know yet, to any user.
         async fn list_key_ends(
             &self,
@@ -19223,17 +18875,9 @@ pub mod trust_service_server {
             tonic::Response<super::ListKeyEndsResponse>,
             tonic::Status,
         >;
-        /// Returns the certificates and rooms that depend on some keys. Admins only.
-        async fn list_key_uses(
-            &self,
-            request: tonic::Request<super::ListKeyUsesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyUsesResponse>,
-            tonic::Status,
-        >;
     }
-    /// Certificates of users' keys. They lead to the root, a user key whose fingerprint clients have in their credentials.
-    /// Nodes store certificates, but cannot make them.
+    /// The creations of rooms, and the certificates and key ends of versions 0.3 and 0.4. The access log has replaced those
+    /// (see AccessService). They no longer change, and the first entry of the log is made from them.
     #[derive(Debug)]
     pub struct TrustServiceServer<T> {
         inner: Arc<T>,
@@ -19310,51 +18954,6 @@ pub mod trust_service_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/unibus.v1.TrustService/PutCertificate" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutCertificateSvc<T: TrustService>(pub Arc<T>);
-                    impl<
-                        T: TrustService,
-                    > tonic::server::UnaryService<super::PutCertificateRequest>
-                    for PutCertificateSvc<T> {
-                        type Response = super::PutCertificateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutCertificateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustService>::put_certificate(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutCertificateSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/unibus.v1.TrustService/GetCertificates" => {
                     #[allow(non_camel_case_types)]
                     struct GetCertificatesSvc<T: TrustService>(pub Arc<T>);
@@ -19446,96 +19045,6 @@ pub mod trust_service_server {
                     };
                     Box::pin(fut)
                 }
-                "/unibus.v1.TrustService/ListUncertified" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListUncertifiedSvc<T: TrustService>(pub Arc<T>);
-                    impl<
-                        T: TrustService,
-                    > tonic::server::UnaryService<super::ListUncertifiedRequest>
-                    for ListUncertifiedSvc<T> {
-                        type Response = super::ListUncertifiedResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListUncertifiedRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustService>::list_uncertified(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListUncertifiedSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.TrustService/PutKeyEnd" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutKeyEndSvc<T: TrustService>(pub Arc<T>);
-                    impl<
-                        T: TrustService,
-                    > tonic::server::UnaryService<super::PutKeyEndRequest>
-                    for PutKeyEndSvc<T> {
-                        type Response = super::PutKeyEndResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutKeyEndRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustService>::put_key_end(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutKeyEndSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
                 "/unibus.v1.TrustService/ListKeyEnds" => {
                     #[allow(non_camel_case_types)]
                     struct ListKeyEndsSvc<T: TrustService>(pub Arc<T>);
@@ -19566,51 +19075,6 @@ pub mod trust_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListKeyEndsSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/unibus.v1.TrustService/ListKeyUses" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListKeyUsesSvc<T: TrustService>(pub Arc<T>);
-                    impl<
-                        T: TrustService,
-                    > tonic::server::UnaryService<super::ListKeyUsesRequest>
-                    for ListKeyUsesSvc<T> {
-                        type Response = super::ListKeyUsesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListKeyUsesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TrustService>::list_key_uses(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListKeyUsesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -19663,6 +19127,1510 @@ pub mod trust_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "unibus.v1.TrustService";
     impl<T> tonic::server::NamedService for TrustServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// An entry of the access log, and the proof of its signer.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessRecord {
+    /// An encoded AccessEntry of at most 256 KiB. The hash covers exactly these bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub entry: ::prost::bytes::Bytes,
+    /// A brief page may leave it out.
+    #[prost(message, optional, tag = "2")]
+    pub seal: ::core::option::Option<AccessSeal>,
+    /// True if the entry changes who may seal, so that even a brief page has its seal. Whoever verifies the record sets
+    /// this field, and ignores the value that it had.
+    #[prost(bool, tag = "3")]
+    pub changes_sealers: bool,
+}
+/// Changes that take effect together, in their order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessEntry {
+    /// Time of the signature, milliseconds since the Unix epoch, by the signer's clock.
+    #[prost(uint64, tag = "1")]
+    pub created_ms: u64,
+    /// Handle of the user who seals the entry.
+    #[prost(string, tag = "2")]
+    pub signer: ::prost::alloc::string::String,
+    /// At least one.
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<AccessChange>,
+    /// The admin's device that seals the entry (16 bytes). Empty if the signer's user key seals it, which is allowed for one
+    /// `accept` or one `device` change of that user.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub signer_device: ::prost::bytes::Bytes,
+}
+/// The signature of an entry. It covers all earlier entries too.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AccessSeal {
+    /// Signed of type "access-head", for the head after this entry.
+    #[prost(message, optional, tag = "1")]
+    pub head: ::core::option::Option<Signed>,
+    /// Proof that the signing device belongs to the signer. Not set if the user key seals.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<ActorProof>,
+    /// Only at height 1, if the signer is not the root: the certificates of version 0.3 or 0.4 that make the signer an admin.
+    #[prost(message, optional, tag = "3")]
+    pub path: ::core::option::Option<CertificatePath>,
+}
+/// One change of access.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessChange {
+    /// A verifier refuses a kind that it does not know.
+    #[prost(oneof = "access_change::Change", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
+    pub change: ::core::option::Option<access_change::Change>,
+}
+/// Nested message and enum types in `AccessChange`.
+pub mod access_change {
+    /// A verifier refuses a kind that it does not know.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Change {
+        /// Adds, promotes, demotes, revokes, reinstates or rekeys a user.
+        #[prost(message, tag = "1")]
+        User(super::AccessUser),
+        /// Adds or removes a grant.
+        #[prost(message, tag = "2")]
+        Grant(super::AccessGrant),
+        /// Revokes devices.
+        #[prost(message, tag = "3")]
+        Device(super::AccessDevice),
+        /// Invites a user.
+        #[prost(message, tag = "4")]
+        Invite(super::AccessInvite),
+        /// Withdraws an invitation.
+        #[prost(message, tag = "5")]
+        Withdraw(super::AccessWithdraw),
+        /// Accepts an invitation.
+        #[prost(message, tag = "6")]
+        Accept(super::AccessAccept),
+        /// Vouches for a room.
+        #[prost(message, tag = "7")]
+        Room(super::AccessRoom),
+        /// Names the root.
+        #[prost(message, tag = "8")]
+        Root(super::AccessRoot),
+        /// Ends keys by their ids.
+        #[prost(message, tag = "9")]
+        Ended(super::AccessEnded),
+    }
+}
+/// The state of a user after the change. It closes an open invitation for the handle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessUser {
+    /// The handle.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Ed25519 public key (32 bytes). If the user had another one, that key ends for good.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub user_key: ::prost::bytes::Bytes,
+    /// The user has the admin role.
+    #[prost(bool, tag = "3")]
+    pub is_admin: bool,
+    /// The user may not sign in.
+    #[prost(bool, tag = "4")]
+    pub is_revoked: bool,
+    /// Rooms that keep the rights which their creator's key had before this entry: the first 16 bytes of the hash of each
+    /// creation.
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub kept_rooms: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// A change of a grant.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessGrant {
+    /// A handle, "@member" or "@admin".
+    #[prost(string, tag = "1")]
+    pub principal: ::prost::alloc::string::String,
+    /// The rights, and the filter.
+    #[prost(message, optional, tag = "2")]
+    pub grant: ::core::option::Option<Grant>,
+    /// True to withdraw the rights, and false to give them.
+    #[prost(bool, tag = "3")]
+    pub is_removal: bool,
+    /// As in AccessUser.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub kept_rooms: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Revokes devices of a user's current key for good. Retired devices are not in the log.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessDevice {
+    /// The handle.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// At least one, of 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub device_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Rooms that these devices have created, and that stay valid: the first 16 bytes of the hash of each creation.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub kept_rooms: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Opens an invitation, and closes an earlier one for the handle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessInvite {
+    /// Handle of the new user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// SHA-256 of the invitation's Ed25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_fingerprint: ::prost::bytes::Bytes,
+    /// End of its validity, milliseconds since the Unix epoch. Only nodes check it.
+    #[prost(uint64, tag = "3")]
+    pub expires_ms: u64,
+}
+/// Closes an open invitation. Its key ends for good.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessWithdraw {
+    /// Handle of the invited user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+}
+/// Spends an open invitation, and adds a member. The invitation's key and the new user key seal it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessAccept {
+    /// Handle of the new user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The user's Ed25519 key (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub user_key: ::prost::bytes::Bytes,
+}
+/// Makes a room valid, whatever the rights of its creator are.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessRoom {
+    /// The room's subject.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// SHA-256 of the payload of the room's creation (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub creation_hash: ::prost::bytes::Bytes,
+    /// True if the creation is only genuine: people may use the room, but it entitles nobody to the subject.
+    #[prost(bool, tag = "3")]
+    pub is_only_genuine: bool,
+}
+/// Makes an active admin's key the root. A device of that key seals it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessRoot {
+    /// The handle.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Clients add this user as an admin of the rooms that they create.
+    #[prost(bool, tag = "2")]
+    pub is_spare_admin: bool,
+}
+/// Ends keys for good: those that ended before the log began, or in entries that a restore has lost.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AccessEnded {
+    /// As in KeyEnd. None is the key of an active user or of an open invitation.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub key_ids: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// Requests a page of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadAccessRequest {
+    /// Height of the first record; the log begins at 1.
+    #[prost(uint64, tag = "1")]
+    pub from_height: u64,
+    /// True to leave out the seals for which a later admin's seal in the page vouches.
+    #[prost(bool, tag = "2")]
+    pub is_brief: bool,
+}
+/// A page of the log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReadAccessResponse {
+    /// Consecutive records; none if `from_height` is beyond the head.
+    #[prost(message, repeated, tag = "1")]
+    pub records: ::prost::alloc::vec::Vec<AccessRecord>,
+    /// Height of the log's last entry; 0 if the log has not begun.
+    #[prost(uint64, tag = "2")]
+    pub height: u64,
+    /// The hash at that height (32 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub hash: ::prost::bytes::Bytes,
+    /// Not set if the cluster has no root.
+    #[prost(message, optional, tag = "4")]
+    pub root: ::core::option::Option<ClusterRoot>,
+    /// The cluster's history (see RestoreService).
+    #[prost(fixed64, tag = "5")]
+    pub history: u64,
+}
+/// Appends records.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AppendAccessRequest {
+    /// 16 random bytes; a repeated id gets the same answer.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    /// Height of the first record.
+    #[prost(uint64, tag = "2")]
+    pub from_height: u64,
+    /// Consecutive records, each with its seal.
+    #[prost(message, repeated, tag = "3")]
+    pub records: ::prost::alloc::vec::Vec<AccessRecord>,
+}
+/// The records are stored.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AppendAccessResponse {
+    /// Nodes, shards and rooms where the changes do not hold yet, in words; empty if they hold everywhere.
+    #[prost(string, repeated, tag = "1")]
+    pub missing: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Requests a page of the rooms that a user has created.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListCreationsRequest {
+    /// The handle.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// From the previous page; empty for the first.
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
+/// A room that a user has created.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreatedRoom {
+    /// The room's subject.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// SHA-256 of the payload of its creation (32 bytes).
+    #[prost(bytes = "bytes", tag = "2")]
+    pub creation_hash: ::prost::bytes::Bytes,
+    /// The device that signed the creation (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub device_id: ::prost::bytes::Bytes,
+}
+/// A page of rooms, which may be empty although more follow.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListCreationsResponse {
+    /// The rooms.
+    #[prost(message, repeated, tag = "1")]
+    pub rooms: ::prost::alloc::vec::Vec<CreatedRoom>,
+    /// For the next page; empty after the last.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod access_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The access log: one signed hash chain of all changes of users, grants, devices and invitations. It leads to the root,
+    /// a user key whose fingerprint clients have in their credentials. Nodes store entries, but cannot make them.
+    /// docs/internals/access-log.md has the rules. Needs feature level 15.
+    #[derive(Debug, Clone)]
+    pub struct AccessServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> AccessServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AccessServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            AccessServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns a page of about 1 MiB, to any user.
+        pub async fn read_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.AccessService/ReadAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.AccessService", "ReadAccess"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Appends records, all or none. Any user may call it, because the seals authenticate the records. An entry that is
+        /// stored already changes nothing. Fails with SEQUENCE_MISMATCH if another entry has that height. Returns once the
+        /// changes hold everywhere, or names the places where they do not.
+        pub async fn append_access(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AppendAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AppendAccessResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.AccessService/AppendAccess",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.AccessService", "AppendAccess"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the rooms that a user has created, to that user or to an admin.
+        pub async fn list_creations(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListCreationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListCreationsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.AccessService/ListCreations",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.AccessService", "ListCreations"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod access_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
+    #[async_trait]
+    pub trait AccessService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns a page of about 1 MiB, to any user.
+        async fn read_access(
+            &self,
+            request: tonic::Request<super::ReadAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadAccessResponse>,
+            tonic::Status,
+        >;
+        /// Appends records, all or none. Any user may call it, because the seals authenticate the records. An entry that is
+        /// stored already changes nothing. Fails with SEQUENCE_MISMATCH if another entry has that height. Returns once the
+        /// changes hold everywhere, or names the places where they do not.
+        async fn append_access(
+            &self,
+            request: tonic::Request<super::AppendAccessRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AppendAccessResponse>,
+            tonic::Status,
+        >;
+        /// Returns the rooms that a user has created, to that user or to an admin.
+        async fn list_creations(
+            &self,
+            request: tonic::Request<super::ListCreationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListCreationsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The access log: one signed hash chain of all changes of users, grants, devices and invitations. It leads to the root,
+    /// a user key whose fingerprint clients have in their credentials. Nodes store entries, but cannot make them.
+    /// docs/internals/access-log.md has the rules. Needs feature level 15.
+    #[derive(Debug)]
+    pub struct AccessServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> AccessServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for AccessServiceServer<T>
+    where
+        T: AccessService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.AccessService/ReadAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadAccessSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ReadAccessRequest>
+                    for ReadAccessSvc<T> {
+                        type Response = super::ReadAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::read_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadAccessSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.AccessService/AppendAccess" => {
+                    #[allow(non_camel_case_types)]
+                    struct AppendAccessSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::AppendAccessRequest>
+                    for AppendAccessSvc<T> {
+                        type Response = super::AppendAccessResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AppendAccessRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::append_access(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AppendAccessSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.AccessService/ListCreations" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListCreationsSvc<T: AccessService>(pub Arc<T>);
+                    impl<
+                        T: AccessService,
+                    > tonic::server::UnaryService<super::ListCreationsRequest>
+                    for ListCreationsSvc<T> {
+                        type Response = super::ListCreationsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListCreationsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as AccessService>::list_creations(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListCreationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for AccessServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.AccessService";
+    impl<T> tonic::server::NamedService for AccessServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// The changes of access that one machine knows of, as signed and public documents. It is also the payload of a Signed of
+/// type "journal", which a device signs.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Journal {
+    /// Height of the first of `access`.
+    #[prost(uint64, tag = "1")]
+    pub access_from_height: u64,
+    /// Consecutive records of the access log. Some may lack their seal, as in a brief page.
+    #[prost(message, repeated, tag = "2")]
+    pub access: ::prost::alloc::vec::Vec<AccessRecord>,
+    /// The time at which the machine last found that `access` was the whole log, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub access_checked_ms: u64,
+    /// The newest device list of each user that the machine has published or verified.
+    #[prost(message, repeated, tag = "4")]
+    pub devices: ::prost::alloc::vec::Vec<JournalDevices>,
+    /// The roster events that took a right away, and those with which the machine has given one.
+    #[prost(message, repeated, tag = "5")]
+    pub events: ::prost::alloc::vec::Vec<JournalEvent>,
+    /// The other things that the machine has given in rooms. They are not handed in.
+    #[prost(message, repeated, tag = "6")]
+    pub gifts: ::prost::alloc::vec::Vec<JournalGift>,
+    /// In a journal that is handed in: the history of the closed cluster. A cluster with another one refuses it.
+    #[prost(fixed64, tag = "7")]
+    pub history: u64,
+}
+/// A device list in a journal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JournalDevices {
+    /// Handle of the user.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// The user's key, the list and the bundles of its live devices.
+    #[prost(message, optional, tag = "2")]
+    pub list: ::core::option::Option<GetDeviceListResponse>,
+    /// The time at which the machine learnt of the list, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub learnt_ms: u64,
+}
+/// A roster event in a journal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JournalEvent {
+    /// The event and the proof of its signer.
+    #[prost(message, optional, tag = "1")]
+    pub entry: ::core::option::Option<RosterEntry>,
+    /// The subject of its room.
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    /// The membership that the event ends or changes: the first 8 bytes, big-endian, of the SHA-256 of the payload of the
+    /// event that began it. 0 for an event that adds a member.
+    #[prost(fixed64, tag = "3")]
+    pub membership: u64,
+    /// The time at which the machine learnt of the event, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "4")]
+    pub learnt_ms: u64,
+    /// True if a program of this machine has signed the event. It means nothing in another machine's journal.
+    #[prost(bool, tag = "5")]
+    pub is_own: bool,
+}
+/// Something that a program has given in a room, beyond a roster event of its own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JournalGift {
+    /// The subject of the room.
+    #[prost(string, tag = "1")]
+    pub subject: ::prost::alloc::string::String,
+    /// Handle of the user who has received it. For a schedule, that is its earlier author.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// Handle of the user who has given it.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    /// The time of the gift, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "4")]
+    pub given_ms: u64,
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "9")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// What was given.
+    #[prost(oneof = "journal_gift::Gift", tags = "5, 6, 7, 8")]
+    pub gift: ::core::option::Option<journal_gift::Gift>,
+}
+/// Nested message and enum types in `JournalGift`.
+pub mod journal_gift {
+    /// A hand-over of a member's role, keys and consumers.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct HandOver {
+        /// Handle of the member whom the user succeeds.
+        #[prost(string, tag = "1")]
+        pub from: ::prost::alloc::string::String,
+    }
+    /// An invitation to the room.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Invitation {
+        /// SHA-256 of the invitation's key (32 bytes).
+        #[prost(bytes = "bytes", tag = "1")]
+        pub key_fingerprint: ::prost::bytes::Bytes,
+        /// The role that it offers.
+        #[prost(enumeration = "super::RoomRole", tag = "2")]
+        pub role: i32,
+    }
+    /// The keys of all of the room's messages.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct History {}
+    /// A new signature of a suspended schedule.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Schedule {
+        /// The schedule's name.
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        /// The revision that was signed again.
+        #[prost(uint64, tag = "2")]
+        pub revision: u64,
+    }
+    /// What was given.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Gift {
+        /// A hand-over.
+        #[prost(message, tag = "5")]
+        HandOver(HandOver),
+        /// An invitation.
+        #[prost(message, tag = "6")]
+        Invitation(Invitation),
+        /// All keys.
+        #[prost(message, tag = "7")]
+        History(History),
+        /// A schedule.
+        #[prost(message, tag = "8")]
+        Schedule(Schedule),
+    }
+}
+/// Hands in a journal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HandInRequest {
+    /// Signed of type "journal", of at most 1 MiB. Not set: the call only asks what the backup lacks, and needs no proof.
+    #[prost(message, optional, tag = "1")]
+    pub journal: ::core::option::Option<Signed>,
+    /// Proof that the signing device belongs to its user.
+    #[prost(message, optional, tag = "2")]
+    pub actor: ::core::option::Option<ActorProof>,
+}
+/// The point at which the backup ends. A journal needs only what is newer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HandInResponse {
+    /// Height of the access log; 0 if there is none.
+    #[prost(uint64, tag = "1")]
+    pub access_height: u64,
+    /// The time at which the backup began, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "2")]
+    pub lost_from_ms: u64,
+    /// The history that the restore began.
+    #[prost(fixed64, tag = "3")]
+    pub history: u64,
+}
+/// A question to a closed cluster. Each read is answered as it would be for an admin who is a member of every room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClosedQuery {
+    /// The history that the restore began; ignored without a read.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// Not set: asks only for the status, which an open cluster answers too.
+    #[prost(oneof = "closed_query::Read", tags = "2, 3, 4, 5, 6, 7")]
+    pub read: ::core::option::Option<closed_query::Read>,
+}
+/// Nested message and enum types in `ClosedQuery`.
+pub mod closed_query {
+    /// Not set: asks only for the status, which an open cluster answers too.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Read {
+        /// A page of users.
+        #[prost(message, tag = "2")]
+        Users(super::ListUsersRequest),
+        /// A page of the access log.
+        #[prost(message, tag = "3")]
+        Access(super::ReadAccessRequest),
+        /// A user's device list.
+        #[prost(message, tag = "4")]
+        Devices(super::GetDeviceListRequest),
+        /// A page of a room's roster.
+        #[prost(message, tag = "5")]
+        Roster(super::ReadRosterRequest),
+        /// The journal that this node holds of a device (16 bytes).
+        #[prost(bytes, tag = "6")]
+        Journal(::prost::bytes::Bytes),
+        /// The rooms that a user has created.
+        #[prost(message, tag = "7")]
+        Creations(super::ListCreationsRequest),
+    }
+}
+/// Asks a closed cluster.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectClosedRequest {
+    /// An encoded ClosedQuery.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub query: ::prost::bytes::Bytes,
+    /// One signature for each generation of the client authority, made like that of a RestoreNotice, over
+    /// "unibus/closed-query/v1\0", the cluster's id, and the SHA-256 of `query`. One valid signature suffices.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The state of a cluster's opening, according to one node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ClosedStatus {
+    /// True until the cluster is opened.
+    #[prost(bool, tag = "1")]
+    pub is_closed: bool,
+    /// The current history.
+    #[prost(fixed64, tag = "2")]
+    pub history: u64,
+    /// The time at which the backup began, milliseconds since the Unix epoch.
+    #[prost(uint64, tag = "3")]
+    pub lost_from_ms: u64,
+    /// The nodes.
+    #[prost(message, optional, tag = "4")]
+    pub topology: ::core::option::Option<GetTopologyResponse>,
+    /// The ids of the devices whose journals this node holds (16 bytes each).
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    pub journals: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The users of whom this node has refused a journal for lack of space.
+    #[prost(string, repeated, tag = "6")]
+    pub refused_users: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The answer to a ClosedQuery.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectClosedResponse {
+    /// The answer to the read of the same name.
+    #[prost(oneof = "inspect_closed_response::Answer", tags = "1, 2, 3, 4, 5, 6, 7")]
+    pub answer: ::core::option::Option<inspect_closed_response::Answer>,
+}
+/// Nested message and enum types in `InspectClosedResponse`.
+pub mod inspect_closed_response {
+    /// The answer to the read of the same name.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Answer {
+        /// For a query without a read.
+        #[prost(message, tag = "1")]
+        Status(super::ClosedStatus),
+        /// A page of users.
+        #[prost(message, tag = "2")]
+        Users(super::ListUsersResponse),
+        /// A page of the access log.
+        #[prost(message, tag = "3")]
+        Access(super::ReadAccessResponse),
+        /// A user's device list.
+        #[prost(message, tag = "4")]
+        Devices(super::GetDeviceListResponse),
+        /// A page of a room's roster.
+        #[prost(message, tag = "5")]
+        Roster(super::ReadRosterResponse),
+        /// The journal as it was handed in; empty if the node no longer holds it.
+        #[prost(message, tag = "6")]
+        Journal(super::HandInRequest),
+        /// The rooms that a user has created.
+        #[prost(message, tag = "7")]
+        Creations(super::ListCreationsResponse),
+    }
+}
+/// Lowers a member's effective role, in place of a roster event that the restore has lost. The next REMOVE or ROLE event
+/// about that member clears it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Bar {
+    /// The room (16 bytes).
+    #[prost(bytes = "bytes", tag = "1")]
+    pub room_id: ::prost::bytes::Bytes,
+    /// Handle of the member.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The highest role that remains; not set = none. A bar never raises a role.
+    #[prost(enumeration = "RoomRole", tag = "3")]
+    pub role: i32,
+}
+/// Losses of access that no admin's key is at hand to seal.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UnsealedLosses {
+    /// Changes that only take rights away: User (the role and the status), Grant with `is_removal`, and Device. A User
+    /// change with another key than the nodes have revokes that user.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: ::prost::alloc::vec::Vec<AccessChange>,
+}
+/// A step of the opening.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpeningStep {
+    /// The history that the restore began. A cluster with another one refuses the step.
+    #[prost(fixed64, tag = "1")]
+    pub history: u64,
+    /// The step.
+    #[prost(oneof = "opening_step::Step", tags = "2, 3, 4, 5, 6")]
+    pub step: ::core::option::Option<opening_step::Step>,
+}
+/// Nested message and enum types in `OpeningStep`.
+pub mod opening_step {
+    /// The step.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Step {
+        /// Continues the access log. The expiry of invitations is not checked, and a takeover needs no admin.
+        #[prost(message, tag = "2")]
+        Access(super::AppendAccessRequest),
+        /// Changes the rows of users, grants and devices without an entry in the log.
+        #[prost(message, tag = "3")]
+        Losses(super::UnsealedLosses),
+        /// Replaces a user's device list with one of a higher version, which need not follow it directly. It must be signed
+        /// by the user's current key. A list that is not newer changes nothing.
+        #[prost(message, tag = "4")]
+        Devices(super::JournalDevices),
+        /// Bars a member. A room or a member that does not exist is no error.
+        #[prost(message, tag = "5")]
+        Bar(super::Bar),
+        /// Stores the notice, deletes all open invitations, and opens the cluster. The notice must carry the authority's
+        /// signature and name the head of the access log.
+        #[prost(message, tag = "6")]
+        Notice(super::RestoreNotice),
+    }
+}
+/// Takes a step of the opening.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenRequest {
+    /// An encoded OpeningStep.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub step: ::prost::bytes::Bytes,
+    /// As in InspectClosedRequest, over "unibus/opening-step/v1\0", the cluster's id, and the SHA-256 of `step`.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub signatures: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+/// The step is taken.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OpenResponse {}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod opening_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Opens a restored or recovered cluster. Such a cluster is *closed*: it refuses sign-in and every signed-in call with the
+    /// cause CLOSED, until its operator has replayed the changes of access that the restore has lost. These calls need no
+    /// sign-in. docs/internals/restores.md has the rules.
+    #[derive(Debug, Clone)]
+    pub struct OpeningServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl<T> OpeningServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> OpeningServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            OpeningServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Leaves a device's journal with one node of a closed cluster, which keeps it in memory in place of that device's
+        /// earlier one. Only for a user key that the backup knows. An open cluster refuses it (INVALID).
+        pub async fn hand_in(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HandInRequest>,
+        ) -> std::result::Result<tonic::Response<super::HandInResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.OpeningService/HandIn",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.OpeningService", "HandIn"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads from a closed cluster, for the holder of its client authority.
+        pub async fn inspect_closed(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectClosedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectClosedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.OpeningService/InspectClosed",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.OpeningService", "InspectClosed"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Takes one step of opening a closed cluster, for the holder of its client authority. Each step is safe to repeat. An
+        /// open cluster accepts only a notice of its current history, which changes nothing.
+        pub async fn open(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OpenRequest>,
+        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.OpeningService/Open",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.OpeningService", "Open"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod opening_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with OpeningServiceServer.
+    #[async_trait]
+    pub trait OpeningService: std::marker::Send + std::marker::Sync + 'static {
+        /// Leaves a device's journal with one node of a closed cluster, which keeps it in memory in place of that device's
+        /// earlier one. Only for a user key that the backup knows. An open cluster refuses it (INVALID).
+        async fn hand_in(
+            &self,
+            request: tonic::Request<super::HandInRequest>,
+        ) -> std::result::Result<tonic::Response<super::HandInResponse>, tonic::Status>;
+        /// Reads from a closed cluster, for the holder of its client authority.
+        async fn inspect_closed(
+            &self,
+            request: tonic::Request<super::InspectClosedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectClosedResponse>,
+            tonic::Status,
+        >;
+        /// Takes one step of opening a closed cluster, for the holder of its client authority. Each step is safe to repeat. An
+        /// open cluster accepts only a notice of its current history, which changes nothing.
+        async fn open(
+            &self,
+            request: tonic::Request<super::OpenRequest>,
+        ) -> std::result::Result<tonic::Response<super::OpenResponse>, tonic::Status>;
+    }
+    /// Opens a restored or recovered cluster. Such a cluster is *closed*: it refuses sign-in and every signed-in call with the
+    /// cause CLOSED, until its operator has replayed the changes of access that the restore has lost. These calls need no
+    /// sign-in. docs/internals/restores.md has the rules.
+    #[derive(Debug)]
+    pub struct OpeningServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> OpeningServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for OpeningServiceServer<T>
+    where
+        T: OpeningService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/unibus.v1.OpeningService/HandIn" => {
+                    #[allow(non_camel_case_types)]
+                    struct HandInSvc<T: OpeningService>(pub Arc<T>);
+                    impl<
+                        T: OpeningService,
+                    > tonic::server::UnaryService<super::HandInRequest>
+                    for HandInSvc<T> {
+                        type Response = super::HandInResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HandInRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OpeningService>::hand_in(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HandInSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.OpeningService/InspectClosed" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectClosedSvc<T: OpeningService>(pub Arc<T>);
+                    impl<
+                        T: OpeningService,
+                    > tonic::server::UnaryService<super::InspectClosedRequest>
+                    for InspectClosedSvc<T> {
+                        type Response = super::InspectClosedResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InspectClosedRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OpeningService>::inspect_closed(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectClosedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.OpeningService/Open" => {
+                    #[allow(non_camel_case_types)]
+                    struct OpenSvc<T: OpeningService>(pub Arc<T>);
+                    impl<
+                        T: OpeningService,
+                    > tonic::server::UnaryService<super::OpenRequest> for OpenSvc<T> {
+                        type Response = super::OpenResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OpenRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OpeningService>::open(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OpenSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for OpeningServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "unibus.v1.OpeningService";
+    impl<T> tonic::server::NamedService for OpeningServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -280,6 +280,7 @@ pub fn commands() -> Vec<Command> {
             grants: vec![grant()],
             user_key: Bytes::new(),
             is_home: false,
+            device_end_version: 0,
         }),
         Command::AccessSettled(log::AccessSettled { principal: "bob".into(), version: 2 }),
         Command::EpochBumps(log::EpochBumps { user: "bob".into(), revocation: 3, room_ids: vec![id(1), id(2)] }),
@@ -290,6 +291,24 @@ pub fn commands() -> Vec<Command> {
             actor: "alice".into(),
             origin: "local socket of n1".into(),
         }),
+        Command::AccessAppend(log::AccessAppend {
+            from_height: 3,
+            records: vec![access_record()],
+            actor: "alice".into(),
+            origin: "n1".into(),
+            is_opening: true,
+        }),
+        Command::AccessEnforce(log::AccessEnforce {
+            changes: vec![unibus_proto::v1::AccessWithdraw { user: "bob".into() }.into()],
+            origin: "n1".into(),
+        }),
+        Command::DeviceListRestore(log::DeviceListRestore {
+            user_key: hash(9),
+            device_list: Some(signed()),
+            bundles: vec![signed()],
+        }),
+        Command::MemberBar(log::MemberBar { room_id: id(1), user: "bob".into(), role: 1, since_sequence: 4 }),
+        Command::ClusterOpen(log::ClusterOpen { notice: Some(restore_notice()), origin: "n1".into() }),
         Command::PolicySet(log::PolicySet {
             request_id: id(1),
             policy: Some(unibus_proto::v1::ClusterPolicy {
@@ -338,6 +357,7 @@ pub fn commands() -> Vec<Command> {
             origin: "n1".into(),
         }),
         Command::InvitationPut(log::InvitationPut {
+            record: None,
             request_id: id(1),
             invitation: Some(document("invitation")),
             proof: Some(ActorProof { user_key: hash(2), bundle: Some(document("device-bundle")) }),
@@ -351,6 +371,7 @@ pub fn commands() -> Vec<Command> {
             origin: "n1".into(),
         }),
         Command::InvitationAccept(log::InvitationAccept {
+            record: None,
             acceptance: Some(document("acceptance")),
             origin: "n1".into(),
         }),
@@ -397,7 +418,13 @@ pub fn restore_notice() -> unibus_proto::v1::RestoreNotice {
         lost_from_ms: AT - 1_000,
         lost_until_ms: AT,
         signatures: vec![hash(5)],
+        access: None,
     }
+}
+
+pub fn access_record() -> unibus_proto::v1::AccessRecord {
+    let seal = unibus_proto::v1::AccessSeal { head: Some(signed()), actor: certificate_link().issuer, path: None };
+    unibus_proto::v1::AccessRecord { entry: id(5), seal: Some(seal), changes_sealers: true }
 }
 
 /// Commands with the fields that level 5 has added.
@@ -411,6 +438,7 @@ pub fn level_5() -> Vec<(&'static str, Command)> {
         grants: Vec::new(),
         user_key: hash(9),
         is_home: false,
+        device_end_version: 0,
     };
     vec![
         ("tick-in-doubt", Command::Tick(log::Tick { in_doubt: true })),
@@ -458,6 +486,7 @@ pub fn audit_entry() -> AuditEntry {
 
 pub fn access_row() -> row::AccessRow {
     row::AccessRow {
+        device_end_version: 0,
         version: 2,
         status: UserStatus::Revoked.into(),
         role: UserRole::Admin.into(),
@@ -502,6 +531,7 @@ pub fn replies() -> Vec<Reply> {
     let mut replies = vec![
         Reply::Settled(unibus_proto::v1::AckResponse { lost, ..Default::default() }),
         Reply::Rejected(reject()),
+        Reply::Access(log::AccessReply { height: 3, principals: vec!["bob".into()] }),
         Reply::Done(log::Done {}),
         Reply::User(log::UserReply { user: Some(user()), created: true, access_version: 0 }),
         Reply::Room(log::RoomReply { room_id: id(1), created: true, shard: 2 }),

@@ -131,10 +131,10 @@ impl Acquaintance {
         }
     }
 
-    /// Removes from `devices` those that this pin remembers as retired or revoked, and returns their ids. The nodes' list
-    /// can show them as active again only if a restore of the cluster has lost that change.
+    /// Removes from `devices` those that this pin remembers as retired or revoked. The nodes' list can show them as active
+    /// again only if a restore of the cluster has lost that change.
     #[doc(hidden)]
-    pub fn exclude_ended(&self, devices: &mut VerifiedDevices) -> Vec<DeviceId> {
-        devices.live.extract_if(.., |device| self.ended.contains(&device.id.0)).map(|device| device.id).collect()
+    pub fn exclude_ended(&self, devices: &mut VerifiedDevices) {
+        devices.live.retain(|device| !self.ended.contains(&device.id.0));
     }
 }

@@ -1,5 +1,5 @@
-//! Verifies user certificates, and the ends of keys. A certificate states to which user a key belongs, and under which
-//! subjects services accept that user's rooms. Nodes and devices run the same checks.
+//! Verifies the user certificates and key ends of versions 0.3 and 0.4. The access log has replaced them. They remain for
+//! the replay of old Raft logs, and as the proof from which an upgrade begins the access log.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ const CERTIFICATE_BYTES_MAX: usize = 18 << 10;
 /// answers a user. The subject has this suffix only after the key of the agent or of the user was replaced.
 const ANSWER_ROOM_SUFFIX_DIGITS: usize = 8;
 
-/// The user name and the rights that certificates confirm for a user key.
+/// The user name and the rights that the access log, or certificates, confirm for a user key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Certified {
@@ -283,7 +283,7 @@ pub fn verify_key_end(cluster: ClusterId, root: &[u8; 32], proof: &KeyEndProof) 
 }
 
 /// Returns whether the signer of an end is still an admin according to `ended`.
-pub fn has_entitled_signer(proof: &KeyEndProof, ended: &EndedKeys) -> bool {
+fn has_entitled_signer(proof: &KeyEndProof, ended: &EndedKeys) -> bool {
     let has_ended = proof.issuer.iter().flat_map(signer_ids).any(|id| ended.has_ended(id));
     !has_ended && proof.path.as_ref().is_some_and(|path| !is_void(path, |id| ended.get(id)))
 }

@@ -2,64 +2,29 @@
 //! for the first time, so it needs a creator who is entitled to the subject. A person's device needs only a certified
 //! one, unless it sets the room up, or the subject belonged to an encrypted room before.
 
-use unibus_proto::ended::KeyId;
-use unibus_proto::v1::{CertificatePath, RoomPolicy};
+use unibus_proto::v1::RoomPolicy;
 
-use crate::certificate::{Certified, decode_certificate};
-use crate::mutants;
-use crate::roster::{Creation, Lineage};
+use crate::roster::Lineage;
 
-/// A creator's right to create a room, according to certificates and ended keys.
+/// A creator's right to create a room, as [the access log](crate::access::AccessLog::standing) shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CreatorStanding {
-    /// True if the room or its creator's key has any certificate, even one without the right to create this subject.
+    /// True if the log vouches for the room or its creator's key, even without the right to create this subject.
     pub is_certified: bool,
-    /// True if the room is certified, or its creator is certified to create this subject.
+    /// True if the log entitles the room or its creator to this subject.
     pub is_entitled: bool,
-    /// True if an admin has certified the room itself.
-    pub has_own_certificate: bool,
-    /// True if the creator's key or device has ended, and the room has no certificate of its own. A thief may then have
-    /// signed the creation afterwards.
+    /// True if an admin's entry names the room itself.
+    pub is_listed: bool,
+    /// True if the creator's key or device has ended, and no entry keeps the room. A thief may then have signed the
+    /// creation afterwards.
     pub has_ended_signer: bool,
 }
 
 impl CreatorStanding {
-    /// Returns the hash against which `paths` must be verified: that of the creation if they claim to certify the room
-    /// itself, and otherwise that of its creator's key.
-    pub fn certified_hash(creation: &Creation, paths: &[CertificatePath]) -> [u8; 32] {
-        let first = paths.first().and_then(|path| path.links.first()).map(decode_certificate);
-        let is_for_room = first.is_some_and(|first| first.key_fingerprint == creation.hash[..]);
-        if is_for_room { creation.hash } else { creation.fingerprint }
-    }
-
-    /// Judges a creation. `certified` is what the verified paths confirm for `hash`, the
-    /// [certified hash](Self::certified_hash).
-    pub fn judge(
-        creation: &Creation,
-        hash: [u8; 32],
-        certified: Option<Certified>,
-        has_ended: impl Fn(KeyId) -> bool,
-    ) -> Self {
-        let certified = certified.filter(|certified| certified.user == creation.creator);
-        let has_own_certificate = hash == creation.hash && certified.is_some();
-        let device = KeyId::of_device(&creation.fingerprint, &creation.device.id.0);
-        let has_ended_signer = !has_own_certificate
-            && (has_ended(device) || (has_ended(KeyId::of(&creation.fingerprint)) && certified.is_none()))
-            && !mutants::is(mutants::ENDED_KEY_CERTIFIES);
-
-        let certified = certified.filter(|_| !has_ended_signer);
-        Self {
-            is_certified: certified.is_some(),
-            is_entitled: certified.is_some_and(|certified| certified.may_create(&creation.subject)),
-            has_own_certificate,
-            has_ended_signer,
-        }
-    }
-
     /// Returns whether the room belongs to a user who has the creator's key, or the creator's name, or both. The name is
-    /// enough only if an admin has certified the room, as happens when the key that created it is replaced.
+    /// enough only if an admin has listed the room, as happens when the key that created it is replaced.
     pub fn is_own(self, has_creators_key: bool, has_creators_name: bool) -> bool {
-        has_creators_key || (has_creators_name && self.has_own_certificate)
+        has_creators_key || (has_creators_name && self.is_listed)
     }
 
     /// Returns whether a device may take the room for one that it would have created, as `ensure_room` does. A service

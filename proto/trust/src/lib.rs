@@ -8,11 +8,12 @@
 //! | Does this device belong to this user key? | [`verify_bundle`] |
 //! | Who are a room's members? | [`Roster`], by the rule [`verify_roster_event`] |
 //! | Is this the roster that the device has seen before? | [`pins::Pins`] |
-//! | Whose key is this, and has it ended? | [`verify_certificates`], [`learn_key_ends`], [`Acquaintance`] |
+//! | Whose key is this, and has it ended? | [`access::AccessLog`], [`Acquaintance`] |
 //! | May this creator have a room under this subject? | [`CreatorStanding`] |
 //! | Which public keys are given a room's secrets? | [`VerifiedDevices`], [`ReportedMember`], [`ReaderKey`] |
 //! | Who has made this keyring, or signed this message? | [`verify_keyring`], [`verify_sender`] |
 
+pub mod access;
 mod acquaintance;
 mod certificate;
 mod creator;
@@ -28,9 +29,9 @@ mod user;
 
 pub use acquaintance::Acquaintance;
 pub use certificate::{
-    CertificateError, Certified, decode_certificate, has_entitled_signer, is_void, learn_key_ends, passes_through,
-    signer_ids, verify_acceptance, verify_certificate_chain, verify_certificates, verify_invitation_path,
-    verify_key_end, verify_unended_certificates,
+    CertificateError, Certified, decode_certificate, is_void, learn_key_ends, passes_through, signer_ids,
+    verify_acceptance, verify_certificate_chain, verify_certificates, verify_invitation_path, verify_key_end,
+    verify_unended_certificates,
 };
 pub use creator::{CreatorStanding, dropped_protection};
 pub use device::{VerifiedDevice, verify_bundle};
@@ -39,8 +40,8 @@ pub use message::{SenderError, ShownMessage, verify_message, verify_sender};
 pub use readers::{DevicesError, MemberKey, ReaderKey, ReportedMember, VerifiedDevices};
 pub use roster::{
     Creation, Lineage, PastEvent, Rights, RoomFacts, Roster, RosterChange, RosterCheck, RosterEffect, RosterError,
-    devices_ended_by, has_author_lapsed, open_invitation, room_closed_error, verify_create, verify_open_invitation,
-    verify_roster_event, verify_spare_admin,
+    devices_ended_by, has_author_lapsed, membership_id, open_invitation, room_closed_error, verify_create,
+    verify_open_invitation, verify_roster_event, verify_spare_admin,
 };
 pub use signatures::{parse_public_key, verify_cached};
 pub use user::{ReplacedKey, verify_invitation, verify_key_change};

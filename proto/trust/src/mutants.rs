@@ -123,7 +123,16 @@ pub const SLOWER_CLOCK_STARTS: &str = "slower-clock-starts";
 /// Planted bug: lets a span reach across an outage, so that a rollback of all disks goes unnoticed.
 pub const SPAN_CROSSES_OUTAGE: &str = "span-crosses-outage";
 
-/// Planted bug: lets a client accept a certificate path through a key that it knows to have ended.
+/// Planted bug: lets a revoked or demoted user seal entries of the access log, and so outrank their own end.
+pub const ENDED_KEY_RETURNS: &str = "ended-key-returns";
+
+/// Planted bug: leaves an invitation open in the access log after it was accepted.
+pub const SPENT_TOKEN_ACCEPTED: &str = "spent-token-accepted";
+
+/// Planted bug: takes entries of the access log for which no seal vouches.
+pub const UNSEALED_TAIL_COUNTS: &str = "unsealed-tail-counts";
+
+/// Planted bug: lets a client accept a room of a key or device that it knows to have ended.
 pub const ENDED_KEY_CERTIFIES: &str = "ended-key-certifies";
 
 /// Planted bug: lets a writer give keys to a user key or a device that it knows to have ended.
@@ -131,6 +140,21 @@ pub const ENDED_KEY_READS: &str = "ended-key-reads";
 
 /// Planted bug: accepts a roster event from a device that the roster has ended.
 pub const ENDED_DEVICE_SIGNS: &str = "ended-device-signs";
+
+/// Planted bug: leaves a restored or recovered cluster open, so that it serves before any loss of access is replayed.
+pub const RESTORE_LEFT_OPEN: &str = "restore-left-open";
+
+/// Planted bug: gives a barred member the role that the restored roster states.
+pub const BAR_IGNORED: &str = "bar-ignored";
+
+/// Planted bug: keeps the open invitations when a restored cluster is opened.
+pub const INVITATION_SURVIVES_RESTORE: &str = "invitation-survives-restore";
+
+/// Planted bug: stores an entry of the access log that revokes a user, but leaves that user active on the nodes.
+pub const REVOCATION_NOT_DERIVED: &str = "revocation-not-derived";
+
+/// Planted bug: lets the nodes serve a device that the access log has ended.
+pub const ENDED_DEVICE_SERVED: &str = "ended-device-served";
 
 /// Returns whether the planted bug with this name is enabled. Always false, because this build lacks the feature
 /// `mutants`.

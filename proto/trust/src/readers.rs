@@ -75,6 +75,8 @@ pub struct VerifiedDevices {
     pub(crate) ended: BTreeSet<[u8; 16]>,
     /// True if the node has returned the bundle of every active device in the list.
     has_all_bundles: bool,
+    /// The answer that was verified; empty if the user has no list.
+    pub signed: GetDeviceListResponse,
 }
 
 impl VerifiedDevices {
@@ -88,6 +90,7 @@ impl VerifiedDevices {
             hash: [0; 32],
             ended: BTreeSet::new(),
             has_all_bundles: true,
+            signed: GetDeviceListResponse::default(),
         }
     }
 
@@ -153,7 +156,16 @@ impl VerifiedDevices {
         let shown: Vec<[u8; 32]> = answer.bundles.iter().map(Signed::payload_hash).collect();
         let has_all_bundles = list.bundle_hashes.iter().all(|listed| shown.iter().any(|hash| listed[..] == hash[..]));
         let ended = list.ended.iter().filter_map(|ended| ended.device_id[..].try_into().ok()).collect();
-        Ok(Some(Self { user, fingerprint, live, version: list.version, hash, ended, has_all_bundles }))
+        Ok(Some(Self {
+            user,
+            fingerprint,
+            live,
+            version: list.version,
+            hash,
+            ended,
+            has_all_bundles,
+            signed: answer.clone(),
+        }))
     }
 
     /// Like [`read`](Self::read), but a user without a device list has the key that the node shows, and no devices.

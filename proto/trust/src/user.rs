@@ -1,4 +1,5 @@
-//! Verifies the documents by which an admin gives a user a key: invitations, and changes of a key.
+//! Verifies the documents by which an admin gives a user a key: invitations, and the changes of a key from before the
+//! access log.
 
 use prost::Message;
 use serde::{Deserialize, Serialize};

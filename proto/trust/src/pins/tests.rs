@@ -17,7 +17,13 @@ const HOUR: u64 = 3_600_000;
 const RESTORED: u64 = 20 * HOUR;
 
 fn notice() -> RestoreNotice {
-    RestoreNotice { history: RESTORED, lost_from_ms: 10 * HOUR, lost_until_ms: RESTORED, signatures: vec![] }
+    RestoreNotice {
+        history: RESTORED,
+        lost_from_ms: 10 * HOUR,
+        lost_until_ms: RESTORED,
+        access: None,
+        signatures: vec![],
+    }
 }
 
 /// Returns the roster that nodes show in a `history`. Alice creates the room at an hour, and then adds (`+bob`) and

@@ -111,7 +111,13 @@ mod tests {
 
     /// A restore at hour 20, of a backup of hour 10.
     fn notices() -> [RestoreNotice; 1] {
-        [RestoreNotice { history: 20 * HOUR, lost_from_ms: 10 * HOUR, lost_until_ms: 20 * HOUR, signatures: vec![] }]
+        [RestoreNotice {
+            history: 20 * HOUR,
+            lost_from_ms: 10 * HOUR,
+            lost_until_ms: 20 * HOUR,
+            access: None,
+            signatures: vec![],
+        }]
     }
 
     fn learnt_at(hours: &[u64]) -> PinTrail<u64> {

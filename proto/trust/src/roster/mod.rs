@@ -11,7 +11,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use unibus_proto::ended::KeyId;
 use unibus_proto::id::{ClusterId, DeviceId, Handle, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{MemberRow, RoomRow};
@@ -116,10 +115,17 @@ pub struct Roster {
     ended_membership_ids: BTreeSet<u64>,
     /// For each device that the roster names as revoked, the sequence of the first event that does.
     ended_devices: BTreeMap<DeviceId, u64>,
-    /// The keys of the invitations with which members have joined.
-    invitation_keys: Vec<KeyId>,
+    /// For each user who was last added by an invitation, the fingerprint of its key.
+    invitation_keys: BTreeMap<String, [u8; 32]>,
     /// The sequence of the newest event.
     head_sequence: u64,
+    /// The events that took a right away and were not [taken](Self::take_losses) yet, each with the id of the membership.
+    losses: Vec<(RosterEntry, u64)>,
+}
+
+/// Returns the id of the membership that the event with this hash begins.
+pub fn membership_id(event: &[u8; 32]) -> u64 {
+    u64::from_be_bytes(*event.first_chunk().expect("a hash is longer"))
 }
 
 impl Roster {
@@ -153,8 +159,9 @@ impl Roster {
             membership_ids: BTreeMap::new(),
             ended_membership_ids: BTreeSet::new(),
             ended_devices: BTreeMap::new(),
-            invitation_keys: Vec::new(),
+            invitation_keys: BTreeMap::new(),
             head_sequence: 0,
+            losses: Vec::new(),
         }
     }
 
@@ -186,6 +193,11 @@ impl Roster {
     pub fn merge_ended_memberships(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
         self.ended_membership_ids.extend(ended);
         self.ended_membership_ids.clone()
+    }
+
+    /// Returns the removals and demotions that were applied since the last call, each with the id of its membership.
+    pub fn take_losses(&mut self) -> Vec<(RosterEntry, u64)> {
+        std::mem::take(&mut self.losses)
     }
 
     /// Returns the ids of the periods of membership that are known to have ended.
@@ -341,6 +353,11 @@ impl Roster {
 
             self.latest_ms = now_ms;
             if let Some((user, standing)) = subject {
+                let role_before = self.current_role_and_key(user.as_str()).map(|(role, _)| role);
+                if standing.map(|(role, _)| role) < role_before {
+                    let entry = RosterEntry { event: Some(signed.clone()), actor: Some(actor), sequence };
+                    self.losses.extend(self.membership_ids.get(&user).map(|membership| (entry, *membership)));
+                }
                 self.record_role_and_key(sequence, user, standing);
             }
             self.record_event(sequence, signed.payload_hash(), event);
@@ -391,8 +408,13 @@ impl Roster {
         for device in devices_ended_by(&event) {
             self.ended_devices.entry(device).or_insert(sequence);
         }
-        let invitation = event.invitation.as_ref().and_then(|it| it.invitation.as_ref()?.decode_unverified().ok());
-        self.invitation_keys.extend(invitation.map(|it: RoomInvitation| KeyId::of(&sha256(&it.invitation_key))));
+        if event.op() == RosterOp::Add {
+            let signed = event.invitation.as_ref().and_then(|proof| proof.invitation.as_ref());
+            match signed.and_then(|signed| signed.decode_unverified::<RoomInvitation>().ok()) {
+                Some(invitation) => self.invitation_keys.insert(invitation.user, sha256(&invitation.invitation_key)),
+                None => self.invitation_keys.remove(&event.subject_user),
+            };
+        }
         self.had_keyrings |= uses_keyrings(&self.room_row);
         self.shared_history_events.extend(self.policy().share_history.then_some(hash));
 
@@ -406,7 +428,7 @@ impl Roster {
 
     fn record_role_and_key(&mut self, sequence: u64, user: Handle, standing: RoleAndKey) {
         if standing.is_some() {
-            let membership = self.head().first_chunk().copied().map_or(0, u64::from_be_bytes);
+            let membership = self.head().first_chunk().map_or(0, membership_id);
             self.membership_ids.entry(user.clone()).or_insert(membership);
         } else {
             self.ended_membership_ids.extend(self.membership_ids.remove(&user));
@@ -555,10 +577,14 @@ impl Roster {
         ended_at.is_some_and(|at| *at < sequence) && !mutants::is(mutants::ENDED_DEVICE_SIGNS)
     }
 
-    /// Returns whether somebody has joined with an invitation for whose key `has_ended` is true. Only a node that helps the
-    /// holder of a withdrawn token shows such a roster.
-    pub fn has_withdrawn_invitation(&self, has_ended: impl Fn(KeyId) -> bool) -> bool {
-        self.invitation_keys.iter().copied().any(has_ended)
+    /// Returns a current member who has joined with an invitation that was withdrawn, or accepted by another key. Only a
+    /// node that helps the holder of a spent token shows such a roster. `is_spent` takes the fingerprints of the
+    /// invitation's key and of the member's key.
+    pub fn member_by_spent_invitation(&self, is_spent: impl Fn(&[u8; 32], &[u8; 32]) -> bool) -> Option<&str> {
+        self.invitation_keys.iter().find_map(|(user, invitation)| {
+            let (_, member) = self.role_and_key_at(user, u64::MAX)?;
+            is_spent(invitation, &member).then_some(user.as_str())
+        })
     }
 
     /// Returns whether this roster continues the one that the author of an invitation knew.

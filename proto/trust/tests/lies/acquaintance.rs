@@ -38,6 +38,7 @@ fn p7_a_restore_sets_a_list_back_but_brings_no_revoked_device_back() {
         history: restored_ms,
         lost_from_ms: NOW_MS + HOUR,
         lost_until_ms: restored_ms,
+        access: None,
         signatures: vec![],
     };
 
@@ -47,7 +48,7 @@ fn p7_a_restore_sets_a_list_back_but_brings_no_revoked_device_back() {
     let mut restored = list(2);
     let known = Acquaintance::check_and_update(Some(known), &restored, restored_ms).expect("the list of the backup");
     assert_eq!(restored.live.len(), 1);
-    assert_eq!(known.exclude_ended(&mut restored), [bob.id()]);
+    known.exclude_ended(&mut restored);
     assert_eq!(restored.live.len(), 0);
 }
 

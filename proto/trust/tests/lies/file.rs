@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use unibus_proto::signed::sha256;
 
@@ -20,8 +21,7 @@ pub struct Lies {
     /// The fingerprint of the user key of bob, who asks about creators, in hexadecimal.
     pub own_key: String,
     pub rows: Vec<Row>,
-    /// Protobuf messages in base64, each under the first digits of its SHA-256.
-    pub facts: BTreeMap<String, String>,
+    pub facts: Facts,
 }
 
 /// One answer of the nodes. A field that holds facts lists their names, separated by spaces.
@@ -35,7 +35,8 @@ pub struct Row {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub roster: String,
     /// What they show besides: bob's `GetDeviceListResponse`, a `RoomInvitationProof`, a `Delivery` (with the sequence 0
-    /// if it is ephemeral), the `Signed` acceptance of carol, or the `CertificatePath`s of a room or its creator.
+    /// if it is ephemeral), the `Signed` acceptance of carol, or, for a roster or a creator, the `AccessRecord`s of the
+    /// whole access log.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub shown: String,
     /// What the device has pinned: an earlier roster, an earlier `GetDeviceListResponse`, or the `RoomInvitation` that it
@@ -57,13 +58,27 @@ pub struct Row {
     pub reason: String,
 }
 
+/// Protobuf messages in base64, each under the first digits of its SHA-256.
+#[derive(Default, Serialize, Deserialize)]
+pub struct Facts(BTreeMap<String, String>);
+
 impl Lies {
+    pub fn put<M: Message>(&mut self, facts: &[M]) -> String {
+        self.facts.put(facts)
+    }
+
+    pub fn get<M: Message + Default>(&self, names: &str) -> Vec<M> {
+        self.facts.get(names)
+    }
+}
+
+impl Facts {
     /// Stores facts, and returns their names.
     pub fn put<M: Message>(&mut self, facts: &[M]) -> String {
         let mut names = Vec::new();
         for bytes in facts.iter().map(Message::encode_to_vec) {
             let name = hex::encode(&sha256(&bytes)[..4]);
-            self.facts.insert(name.clone(), STANDARD.encode(bytes));
+            self.0.insert(name.clone(), STANDARD.encode(bytes));
             names.push(name);
         }
         names.join(" ")
@@ -71,8 +86,19 @@ impl Lies {
 
     /// Decodes the facts with these names.
     pub fn get<M: Message + Default>(&self, names: &str) -> Vec<M> {
-        names.split_whitespace().map(|name| M::decode(&*STANDARD.decode(&self.facts[name]).unwrap()).unwrap()).collect()
+        names.split_whitespace().map(|name| M::decode(&*STANDARD.decode(&self.0[name]).unwrap()).unwrap()).collect()
     }
+}
+
+/// Reads a file of vectors, which must say the same as `described`. `UPDATE=1` writes it first.
+pub fn read_current<T: Serialize + DeserializeOwned>(path: &str, described: &T) -> T {
+    let described = serde_json::to_string_pretty(described).unwrap() + "\n";
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(path, &described).unwrap();
+    }
+    let saved = std::fs::read_to_string(path).unwrap();
+    assert!(saved == described, "{path} differs from its rows.rs; UPDATE=1 writes it again");
+    serde_json::from_str(&saved).unwrap()
 }
 
 /// Returns the verdict that these devices are given keys.

@@ -1,15 +1,14 @@
 //! Asks the crate the question of a row, in the order in which the SDK asks.
 
-use unibus_proto::ended::{End, EndedKeys, KeyId};
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{
-    CertificatePath, Delivery, GetDeviceListResponse, RestoreNotice, RoomInvitation, RosterEntry, User, delivery,
-};
+use unibus_proto::v1::{Delivery, GetDeviceListResponse, RestoreNotice, RoomInvitation, RosterEntry, User, delivery};
+use unibus_trust::access::{AccessError, AccessLog, Memory, Seals};
 use unibus_trust::pins::{Judgement, Pins};
 use unibus_trust::{
-    Acquaintance, CreatorStanding, DevicesError, MemberKey, ReportedMember, Roster, RosterError, SenderError,
-    ShownMessage, VerifiedDevices, verify_acceptance, verify_create, verify_sender, verify_unended_certificates,
+    Acquaintance, DevicesError, MemberKey, ReportedMember, Roster, RosterError, SenderError, ShownMessage,
+    VerifiedDevices, verify_acceptance, verify_create, verify_sender,
 };
 
 use crate::file::{Lies, Row, keys_for};
@@ -46,8 +45,19 @@ fn has_ended(row: &Row) -> impl Fn(KeyId) -> bool {
     |id| row.ended.contains(&hex::encode(id.0))
 }
 
+fn read_log(lies: &Lies, row: &Row) -> Result<AccessLog, AccessError> {
+    let root = hex::decode(&lies.root).unwrap().try_into().unwrap();
+    let mut log = AccessLog::new(CLUSTER, Some(root), Memory::default());
+    log.take(lies.get(&row.shown), Seals::All)?;
+    Ok(log)
+}
+
 fn judge_roster(lies: &Lies, row: &Row, mut roster: Roster) -> String {
-    if roster.has_withdrawn_invitation(has_ended(row)) {
+    let log = read_log(lies, row).unwrap();
+    let is_spent = |invitation: &[u8; 32], member: &[u8; 32]| {
+        has_ended(row)(KeyId::of(invitation)) || log.is_invitation_spent(invitation, member)
+    };
+    if roster.member_by_spent_invitation(is_spent).is_some() {
         return "withdrawn invitation".into();
     }
     let seen = read_roster(lies, &row.seen).unwrap();
@@ -111,16 +121,8 @@ fn judge_acceptance(lies: &Lies, row: &Row) -> String {
 fn judge_creator(lies: &Lies, row: &Row) -> &'static str {
     let entry: RosterEntry = lies.get(&row.roster).remove(0);
     let creation = verify_create(CLUSTER, &entry.event.unwrap(), &entry.actor.unwrap()).unwrap();
-    let mut ended = EndedKeys::default();
-    for id in &row.ended {
-        ended.insert(KeyId::of(&hex::decode(id).unwrap()), End::PERMANENT);
-    }
-
-    let root: [u8; 32] = hex::decode(&lies.root).unwrap().try_into().unwrap();
-    let paths: Vec<CertificatePath> = lies.get(&row.shown);
-    let hash = CreatorStanding::certified_hash(&creation, &paths);
-    let Ok(certified) = verify_unended_certificates(CLUSTER, &root, &hash, &paths, &ended) else { return "lie" };
-    let standing = CreatorStanding::judge(&creation, hash, certified, has_ended(row));
+    let Ok(log) = read_log(lies, row) else { return "lie" };
+    let standing = log.standing(&creation, has_ended(row));
     let is_own = standing.is_own(hex::encode(creation.fingerprint) == lies.own_key, creation.creator.as_str() == "bob");
 
     let earlier = read_roster(lies, &row.seen).unwrap();

@@ -2,11 +2,13 @@
 //!
 //! `proto/trust/tests/lies.json` has one row for each: signed facts, what the device has seen before, and the verdict.
 //! The Go SDK judges the same file, in `client/go/internal/e2e/lies_test.go`. To add a lie, describe it in `rows.rs`,
-//! and run this test with `UPDATE=1`.
+//! and run this test with `UPDATE=1`. The module `access` does the same for the access log.
 
+mod access;
 mod acquaintance;
 mod file;
 mod judge;
+mod log;
 mod people;
 mod rows;
 
@@ -16,14 +18,7 @@ const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/lies.json");
 
 #[test]
 fn each_row_of_the_file_gets_its_verdict() {
-    let described = serde_json::to_string_pretty(&rows::all()).unwrap() + "\n";
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(FILE, &described).unwrap();
-    }
-    let saved = std::fs::read_to_string(FILE).unwrap();
-    assert!(saved == described, "{FILE} differs from rows.rs; UPDATE=1 writes it again");
-
-    let lies: Lies = serde_json::from_str(&saved).unwrap();
+    let lies: Lies = file::read_current(FILE, &rows::all());
     let mut wrong = Vec::new();
     for row in &lies.rows {
         let (verdict, reason) = judge::judge(&lies, row);

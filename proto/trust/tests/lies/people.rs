@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::{ClusterId, DeviceId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
@@ -61,6 +62,14 @@ impl Device {
 
     pub fn fingerprint(&self) -> Bytes {
         sha256(&public(&self.user_key)).to_vec().into()
+    }
+
+    pub fn key_id(&self) -> KeyId {
+        KeyId::of(&self.fingerprint())
+    }
+
+    pub fn device_key_id(&self) -> KeyId {
+        KeyId::of_device(&self.fingerprint(), &self.id().0)
     }
 
     pub fn unsigned_bundle(&self) -> DeviceBundle {
@@ -196,15 +205,14 @@ impl Events {
     }
 }
 
-/// Returns the path by which the root certifies that a key or a room's creation (`hash`) is that of `user`.
-pub fn certificate(user: &str, hash: &[u8], is_admin: bool, creates: &[&str]) -> CertificatePath {
+/// Returns the path by which the root has certified a user's key before the access log began.
+pub fn certificate(who: &Device, is_admin: bool) -> CertificatePath {
     let root = Device::of("recovery");
     let certificate = UserCertificate {
-        user: user.into(),
-        key_fingerprint: Bytes::copy_from_slice(hash),
+        user: who.user.into(),
+        key_fingerprint: who.fingerprint(),
         root: root.fingerprint(),
         is_admin,
-        creates: creates.iter().map(ToString::to_string).collect(),
         created_ms: THEN_MS,
         ..UserCertificate::default()
     };

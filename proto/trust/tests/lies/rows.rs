@@ -7,16 +7,23 @@ use unibus_proto::message_signature::Content;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::RoomRole::{Admin, Member, Reader};
 use unibus_proto::v1::*;
+use unibus_trust::access::kept_room;
 
 use crate::file::{Lies, Row, keys_for};
+use crate::log::*;
 use crate::people::*;
 
 /// The notice of a restore that has lost everything that the device has learnt.
-const ALL_LOST: RestoreNotice =
-    RestoreNotice { history: DISTANT_MS, lost_from_ms: 1, lost_until_ms: DISTANT_MS, signatures: Vec::new() };
+const ALL_LOST: RestoreNotice = RestoreNotice {
+    history: DISTANT_MS,
+    lost_from_ms: 1,
+    lost_until_ms: DISTANT_MS,
+    access: None,
+    signatures: Vec::new(),
+};
 /// The notice of a restore from before the device learnt anything.
 const LONG_AGO: RestoreNotice =
-    RestoreNotice { history: DISTANT_MS, lost_from_ms: 1, lost_until_ms: 2, signatures: Vec::new() };
+    RestoreNotice { history: DISTANT_MS, lost_from_ms: 1, lost_until_ms: 2, access: None, signatures: Vec::new() };
 
 pub fn all() -> Lies {
     let mut lies = Lies {
@@ -169,6 +176,23 @@ fn about_joins(lies: &mut Lies) {
 
     let ended = vec![hex::encode(stand_in_device(&public(token)).0)];
     lies.ask("roster", "an invitee whose invitation was withdrawn", &joined, "withdrawn invitation", "").ended = ended;
+
+    let invited = Log::with_alice().by(alice, [invite("carol", token)]);
+    let withdrawn = invited.by(alice, [withdraw("carol")]);
+    let accepted = invited.accepted(carol, token);
+    let stranger = room.join(&carol.impostor(), Member, proof, token);
+    let readmitted = joined.remove(alice, carol).add(alice, carol, Member);
+    let rows = [
+        ("an invitee who has accepted in the log", &joined, &accepted, "readers [alice bob carol]"),
+        ("an invitee whose invitation the log has closed", &joined, &withdrawn, "withdrawn invitation"),
+        ("a stranger with a token that is spent", &stranger, &accepted, "withdrawn invitation"),
+        ("the removal of that stranger", &stranger.remove(alice, &carol.impostor()), &accepted, "readers [alice bob]"),
+        ("a withdrawn invitee whom an admin has added since", &readmitted, &withdrawn, "readers [alice bob carol]"),
+    ];
+    for (name, roster, log, verdict) in rows {
+        let shown = lies.put(&log.records);
+        lies.ask("roster", name, roster, verdict, "").shown = shown;
+    }
 }
 
 fn about_pinned_rosters(lies: &mut Lies) {
@@ -371,42 +395,136 @@ fn about_creators(lies: &mut Lies) {
     let earlier_bob = &Device { user: bob.user, ..Device::of("earlier bob") };
     let false_bob = &bob.impostor();
     let room_of = |creator: &Device| Events::created_by(creator, ENCRYPTED);
-    let for_key = |who: &Device, creates: &[&str]| vec![certificate(who.user, &who.fingerprint(), false, creates)];
-    let for_room = |who: &Device, creates: &[&str]| vec![certificate(who.user, &room_of(who).head(), false, creates)];
-    let as_admin = vec![certificate(alice.user, &alice.fingerprint(), true, &[])];
-    let key_of = |who: &Device| Some(KeyId::of(&who.fingerprint()));
-    let device_of = |who: &Device| Some(KeyId::of_device(&who.fingerprint(), &who.id().0));
+    let kept = |who: &Device| vec![kept_room(&room_of(who).head())];
+    let vouch = |who: &Device, is_only_genuine| {
+        AccessChange::from(AccessRoom { subject: SUBJECT.into(), creation_hash: room_of(who).head(), is_only_genuine })
+    };
+    let root = &Device::of("recovery");
+    let log = &Log::with_alice();
+    let with = |who: &Device| log.by(root, [member(who)]);
+    let granted = &with(eve).by(root, [grant("eve", "team.>")]);
+    let renewed_alice = &Device { user: alice.user, ..Device::of("renewed alice") };
+    let laptop = &alice.sibling("laptop");
+    let revoked = &log.by(root, [revoke(alice)]);
+    let without_laptop = &log.by(root, [end_device(laptop)]);
+    let elsewhere =
+        AccessRoom { subject: "eve.own".into(), creation_hash: room_of(eve).head(), is_only_genuine: false };
 
     let rows = [
-        ("a room of an admin", alice, as_admin.clone(), None, "adopted"),
-        ("a room of a user with the grant", eve, for_key(eve, &["team.>"]), None, "adopted"),
-        ("a room of a user with another grant", eve, for_key(eve, &["eve.>"]), None, "people only"),
-        ("a room of a user without a grant", eve, for_key(eve, &[]), None, "people only"),
-        ("a room of an uncertified user", eve, Vec::new(), None, "refused"),
-        ("a stranger's room with an admin's certificate", eve, as_admin.clone(), None, "lie"),
-        ("a certified room", eve, for_room(eve, &[SUBJECT]), None, "adopted"),
-        ("a stranger's room that is only genuine", eve, for_room(eve, &[]), key_of(eve), "people only"),
-        ("a room of an admin whose key has ended", alice, as_admin.clone(), key_of(alice), "refused"),
-        ("a room of an admin's revoked device", alice, as_admin, device_of(alice), "refused"),
-        ("a room of one's own key", bob, Vec::new(), None, "adopted"),
-        ("a room of another key under one's own name", false_bob, Vec::new(), None, "refused"),
-        ("a room of one's own revoked device", bob, for_key(bob, &[]), device_of(bob), "refused"),
-        ("a genuine room of one's own revoked device", bob, for_room(bob, &[]), device_of(bob), "adopted"),
-        ("a room of one's earlier key", earlier_bob, for_key(earlier_bob, &[]), None, "people only"),
+        ("a room of an admin", alice, log.clone(), "adopted"),
+        ("a room of a user with the grant", eve, granted.clone(), "adopted"),
+        ("a room of a user with another grant", eve, with(eve).by(root, [grant("eve", "eve.>")]), "people only"),
+        ("a room of a user whose role has the grant", eve, with(eve).by(root, [grant("@member", ">")]), "people only"),
+        ("a room of a user without a grant", eve, with(eve), "people only"),
+        ("a room of a user whom the log lacks", eve, log.clone(), "refused"),
         (
-            "a genuine room of one's earlier key",
-            earlier_bob,
-            for_room(earlier_bob, &[]),
-            key_of(earlier_bob),
+            "a room of a stranger who has granted herself the subject",
+            eve,
+            with(eve).by(eve, [grant("eve", ">")]),
+            "lie",
+        ),
+        ("a room under an admin's name", &alice.impostor(), log.clone(), "refused"),
+        (
+            "a room of an admin's key under another name",
+            &Device { user: "eve", ..alice.clone() },
+            log.clone(),
+            "refused",
+        ),
+        ("a room for which an admin vouches", eve, log.by(root, [vouch(eve, false)]), "adopted"),
+        ("a room that is vouched for under another subject", eve, log.by(root, [elsewhere.into()]), "refused"),
+        ("a stranger's room that is only genuine", eve, log.by(root, [vouch(eve, true)]), "people only"),
+        ("a room of a revoked admin", alice, revoked.clone(), "refused"),
+        ("a kept room of a revoked admin", alice, log.by(root, [keeping(revoke(alice), kept(alice))]), "adopted"),
+        (
+            "a room that is kept only after the revocation",
+            alice,
+            revoked.by(root, [keeping(revoke(alice), kept(alice))]),
+            "refused",
+        ),
+        (
+            "a room that is kept before the revocation",
+            alice,
+            log.by(root, [keeping(admin(alice), kept(alice))]).by(root, [revoke(alice)]),
             "adopted",
         ),
+        (
+            "a room that is kept for another user",
+            eve,
+            with(eve).by(root, [keeping(revoke(alice), kept(eve))]),
+            "people only",
+        ),
+        ("a room of a reinstated admin", alice, revoked.by(root, [admin(alice)]), "adopted"),
+        ("a room of a demoted admin", alice, log.by(root, [member(alice)]), "people only"),
+        ("a kept room of a demoted admin", alice, log.by(root, [keeping(member(alice), kept(alice))]), "adopted"),
+        (
+            "a room that is kept at the promotion of its creator",
+            eve,
+            with(eve).by(root, [admin(eve), keeping(member(eve), kept(eve))]),
+            "people only",
+        ),
+        ("a room of a replaced key", alice, log.by(root, [admin(renewed_alice)]), "refused"),
+        ("a kept room of a replaced key", alice, log.by(root, [keeping(admin(renewed_alice), kept(alice))]), "adopted"),
+        ("a room of a user who has lost the grant", eve, granted.by(root, [ungrant("eve", "team.>")]), "people only"),
+        (
+            "a kept room of a user who has lost the grant",
+            eve,
+            granted.by(root, [keeping(ungrant("eve", "team.>"), kept(eve))]),
+            "adopted",
+        ),
+        ("a room of an admin's revoked device", laptop, without_laptop.clone(), "refused"),
+        (
+            "a kept room of an admin's revoked device",
+            laptop,
+            log.by(root, [keeping(end_device(laptop), kept(laptop))]),
+            "adopted",
+        ),
+        (
+            "a room that a second revocation of its device keeps",
+            laptop,
+            without_laptop.by(root, [keeping(end_device(laptop), kept(laptop))]),
+            "refused",
+        ),
+        (
+            "a room of a revoked device that a change of its user keeps",
+            laptop,
+            without_laptop.by(root, [keeping(member(alice), kept(laptop))]),
+            "refused",
+        ),
+        (
+            "a room that a thief has kept in advance",
+            laptop,
+            log.by_user_key(alice, [keeping(end_device(laptop), kept(laptop))]).by(root, [revoke(alice)]),
+            "refused",
+        ),
+        ("a room of one's own key", bob, log.clone(), "adopted"),
+        ("a room of another key under one's own name", false_bob, with(bob), "refused"),
+        ("a room of one's own revoked device", bob, with(bob).by(root, [end_device(bob)]), "refused"),
+        (
+            "a kept room of one's own revoked device",
+            bob,
+            with(bob).by_user_key(bob, [keeping(end_device(bob), kept(bob))]),
+            "adopted",
+        ),
+        ("a room of one's earlier key", earlier_bob, with(earlier_bob).by(root, [member(bob)]), "refused"),
+        (
+            "a kept room of one's earlier key",
+            earlier_bob,
+            with(earlier_bob).by(root, [keeping(member(bob), kept(earlier_bob))]),
+            "adopted",
+        ),
+        ("a genuine room of one's earlier key", earlier_bob, with(bob).by(root, [vouch(earlier_bob, true)]), "adopted"),
     ];
-    for (name, creator, paths, ended, verdict) in rows {
-        let shown = lies.put(&paths);
+    let mut ask = |name, creator: &Device, log: &Log, verdict, ended: Option<KeyId>| {
+        let shown = lies.put(&log.records);
         let row = lies.ask("creator", name, &room_of(creator), verdict, "");
         row.shown = shown;
         row.ended = ended.iter().map(|id| hex::encode(id.0)).collect();
+    };
+    for (name, creator, log, verdict) in rows {
+        ask(name, creator, &log, verdict, None);
     }
+    ask("a room of a key whose end the log lacks", alice, log, "refused", Some(alice.key_id()));
+    ask("a room of a device whose end the log lacks", alice, log, "refused", Some(alice.device_key_id()));
 }
 
 /// The creators of an encrypted room under the subject of a removed one, whose admins were alice and carol.
@@ -421,7 +539,8 @@ fn about_successors(lies: &mut Lies) {
     ];
     for (name, creator, creates, verdict) in rows {
         let seen = lies.put(&earlier.0);
-        let shown = lies.put(&[certificate(creator.user, &creator.fingerprint(), false, creates)]);
+        let grants = creates.iter().map(|filter| grant(creator.user, filter));
+        let shown = lies.put(&Log::with_alice().by(alice, [member(creator)].into_iter().chain(grants)).records);
         let row = lies.ask("creator", name, &Events::created_by(creator, ENCRYPTED), verdict, "");
         row.seen = seen;
         row.shown = shown;
