@@ -11,7 +11,10 @@ use crate::draw::Feature;
 use crate::wire::schema::SCHEMA;
 
 /// The RPCs that no walk calls, with the reasons.
-const EXEMPT: &[(&str, &str)] = &[("MoveNode", "simulated nodes find each other by id, so an address changes nothing")];
+const EXEMPT: &[(&str, &str)] = &[
+    ("MoveNode", "simulated nodes find each other by id, so an address changes nothing"),
+    ("ListKeyEnds", "only the upgrade of a cluster with certificates reads them"),
+];
 const _: () = assert!(EXEMPT.len() <= 8, "draw the RPC in a walk instead of exempting it");
 
 thread_local! {

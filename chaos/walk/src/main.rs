@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 18] = [
+const MUTANTS: [&str; 24] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -40,6 +40,12 @@ const MUTANTS: [&str; 18] = [
     "ended-key-certifies",
     "ended-key-reads",
     "ended-device-signs",
+    "ended-key-returns",
+    "unsealed-tail-counts",
+    "revocation-not-derived",
+    "ended-device-served",
+    "restore-left-open",
+    "bar-ignored",
     "node-time-signed",
     "expired-delivered",
     "slower-clock-starts",

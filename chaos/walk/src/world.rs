@@ -19,7 +19,7 @@ use unibus_sim_node::sim::runtime::Handle;
 
 use crate::coverage::api;
 use crate::model::{Fate, Model, Number, Room, Sent, body_of, number_of};
-use crate::route::{Keeping, Place, Scope, Setting, User};
+use crate::route::{Keeping, Place, Role, Scope, Setting, User};
 use crate::site::{Site, now};
 use crate::verdict::{Checked, ensure};
 use crate::wire::Wire;
@@ -121,8 +121,8 @@ pub struct Bookmark {
 pub struct Backup {
     pub saved: Saved,
     pub model: Model,
-    /// The members who were removed since.
-    pub dismissed: BTreeSet<(RoomId, User)>,
+    /// The lowest role of each member whose role has changed since; `None` for one who was removed.
+    pub reduced: BTreeMap<(RoomId, User), Option<Role>>,
 }
 
 impl World {

@@ -1,17 +1,38 @@
 //! The end of a run with a backup: new nodes continue from it, and must have everything that was answered before.
 //! Then that cluster is restored in its turn, under clients that keep running.
 
+use std::time::Duration;
+
 use unibus_client::state::StateError;
 use unibus_proto::id::{NodeId, RoomId};
-use unibus_sim_node::cluster::client_address;
+use unibus_raft_store::env::sleep;
+use unibus_sim_node::cluster::{Cluster, client_address};
 use unibus_sim_node::history::Outcome;
 use unibus_sim_node::history::record::Recorder;
 use unibus_sim_node::invariants::Violation;
+use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::random::Random;
 
 use super::{Load, READY, Run, liveness, locked};
 use crate::clients::state::restores::Survivor;
 use crate::clients::survivors::Survivors;
+
+const OPEN_ATTEMPTS_MAX: u32 = 60;
+
+/// Starts the nodes of a restored cluster, and opens it without a journal. The clients must cope with what it has lost.
+async fn start_and_open(cluster: &Cluster) -> Result<(), Violation> {
+    cluster.ids().into_iter().for_each(|id| cluster.start(id));
+    let mut attempts = 0;
+    loop {
+        cluster.wait_ready(READY).await.map_err(liveness)?;
+        match cluster.open_unchanged().await {
+            // A leader may change at any time, and the feature level rises first.
+            Err(_) if attempts < OPEN_ATTEMPTS_MAX => attempts += 1,
+            opened => return opened.map_err(liveness),
+        }
+        sleep::<SimEnv>(Duration::from_millis(500)).await;
+    }
+}
 
 impl Run {
     /// Stops all nodes and continues on new ones, if a backup was taken.
@@ -66,8 +87,7 @@ impl Run {
             cluster.ids().into_iter().for_each(|id| cluster.kill(id, false));
             cluster = cluster.successor(&saved).await.map_err(liveness)?;
             self.handle.note("new nodes continue from a backup, and the clients go on");
-            cluster.ids().into_iter().for_each(|id| cluster.start(id));
-            cluster.wait_ready(READY).await.map_err(liveness)?;
+            start_and_open(&cluster).await?;
             let survived = Box::pin(survivors.go_on()).await;
             cluster.exits().into_iter().for_each(|exit| self.cluster.blame(exit));
             recorder.history().survivors.push(survived.map_err(failed)?);
@@ -88,8 +108,7 @@ impl Run {
     /// Starts the new nodes, uses them, and reads what they have. The backup began at `began` in the `original`
     /// history.
     async fn go_on(&self, rooms: &[RoomId], original: &Recorder, began: u64) -> Result<(), Violation> {
-        self.cluster.ids().into_iter().for_each(|id| self.cluster.start(id));
-        self.cluster.wait_ready(READY).await.map_err(liveness)?;
+        start_and_open(&self.cluster).await?;
         for room in rooms {
             let outcome = self.publish(*room, "after the restore").await;
             if !matches!(outcome, Outcome::Acked { .. }) {

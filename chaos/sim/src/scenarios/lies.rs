@@ -272,8 +272,13 @@ impl<'a> Scene<'a> {
         self.liar.tell("ListRestores", |answer: &mut ListRestoresResponse| {
             let signatures = vec![vec![1; 32].into()];
             answer.history = u64::MAX;
-            answer.notices =
-                vec![RestoreNotice { history: u64::MAX, lost_from_ms: 0, lost_until_ms: u64::MAX, signatures }];
+            answer.notices = vec![RestoreNotice {
+                history: u64::MAX,
+                lost_from_ms: 0,
+                lost_until_ms: u64::MAX,
+                signatures,
+                access: None,
+            }];
         });
     }
 

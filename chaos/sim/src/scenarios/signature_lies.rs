@@ -13,7 +13,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    Acceptance, GetCertificatesResponse, GetInvitationResponse, GetRoomResponse, MessageSignature, ReadRosterResponse,
+    Acceptance, GetInvitationResponse, GetRoomResponse, GetUserResponse, MessageSignature, ReadRosterResponse,
     RoomPolicy, RoomRole, Signed,
 };
 use unibus_sim_node::invariants::Violation;
@@ -194,23 +194,20 @@ impl Scene<'_> {
         let acceptance = Acceptance { user: mallory.handle.to_string(), user_key };
         let signers = [&nodes_token.key, mallory.user_signer().expect("mallory has a user key")];
         let forged = Signed::sign(cluster, &acceptance, &signers);
-        let in_certificate = forged.clone();
-        self.liar.tell("GetCertificates", move |answer: &mut GetCertificatesResponse| {
-            answer.paths.iter_mut().for_each(|path| path.acceptance = Some(in_certificate.clone()));
-        });
-        let found = inviter.fingerprint_of(&mallory.handle).await;
-        self.fails("a swapped key in the certificate", ErrorCode::Corrupt, found)?;
-
-        // Without a certificate, the inviting device asks for the invitation.
-        self.liar.tell("GetCertificates", |answer: &mut GetCertificatesResponse| answer.paths.clear());
         self.liar.tell("GetInvitation", move |answer: &mut GetInvitationResponse| {
             answer.invitation.iter_mut().for_each(|stored| stored.acceptance = Some(forged.clone()));
         });
-        let found = inviter.fingerprint_of(&mallory.handle).await;
-        self.fails("a swapped key in the acceptance", ErrorCode::Forbidden, found)?;
+        self.liar.tell("GetUser", move |answer: &mut GetUserResponse| {
+            answer.user.iter_mut().for_each(|user| user.user_key = acceptance.user_key.clone());
+        });
+        let under_lies = inviter.fingerprint_of(&mallory.handle).await.ok();
+        self.liar.be_honest();
 
         let true_key = sha256(&self.admin.user(&mallory.handle).await?.user_key);
         let found = inviter.fingerprint_of(&mallory.handle).await?;
+        if under_lies.is_some_and(|key| key != true_key) {
+            return Err(Failure(format!("a swapped key of the invitee: found {under_lies:?}")));
+        }
         if found != true_key {
             return Err(Failure(format!("the invitee's key without a lie: found {found:?}")));
         }

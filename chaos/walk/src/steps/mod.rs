@@ -16,6 +16,7 @@ mod publish;
 mod read;
 mod rejoin;
 mod requests;
+mod restore;
 mod rollback;
 mod rooms;
 mod rotation;

@@ -1,27 +1,22 @@
-//! The operator's work: looking at the cluster, changing its nodes, backups and restores.
+//! The operator's work: looking at the cluster, and changing its nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use unibus_client::Platform;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::principal::Principal;
-use unibus_proto::v1::{ClusterPolicy, NodeState, RestoreNotice, UserRole, UserStatus};
-use unibus_sim::{backups, root};
-use unibus_sim_node::cluster::Saved;
+use unibus_proto::v1::{ClusterPolicy, NodeState, UserRole, UserStatus};
+use unibus_sim::root;
 use unibus_sim_node::plan::healing::SILENCE_MS;
-use unibus_sim_node::sim::grpc::authority_signature;
 
 use super::consumers::all_rooms;
 use super::theft::is_of_theft;
 use crate::coverage::api;
-use crate::route::{NodeChange, RECOVERY, STRANGER, Scope, User};
+use crate::route::{NodeChange, RECOVERY, STRANGER, User};
 use crate::site::sleep;
 use crate::verdict::{Broken, Checked, Rule, ensure};
 use crate::witness::Wish;
-use crate::world::{Backup, World};
+use crate::world::World;
 
-const RESTORES_MAX: u64 = 2;
 /// The subjects under which users other than the admin create rooms.
 const OWN_ROOMS: &str = "own.>";
 
@@ -88,7 +83,7 @@ impl World {
         }
         self.model.forbids_plaintext = forbids;
 
-        // Certificates never end, so the nodes let a former admin create only the rooms that a grant covers.
+        // Services use a former admin's later rooms only if a grant covers them.
         self.ask(User::Ada, Wish::Entitle(deputy.name(), OWN_ROOMS.into()));
         self.site.insist(async || root::entitle(admin.client(), &deputy.handle(), OWN_ROOMS).await).await?;
         Ok(true)
@@ -161,88 +156,6 @@ impl World {
             }
             sleep(Duration::from_millis(300)).await;
         }
-    }
-
-    pub async fn back_up(&mut self) -> Checked<bool> {
-        let bus = self.bus(User::Ada);
-        let take = async || {
-            let mut files = BTreeMap::new();
-            let record = backups::fetch(bus.client(), &mut files).await?;
-            Ok(Saved { began: 0, record, files })
-        };
-        let saved = self.site.insist(take).await?;
-        self.site.insist(async || bus.client().record_backup(&saved.record).await).await?;
-        // Nodes must not start from rows that a lie has changed.
-        if self.is_deceived {
-            return Ok(true);
-        }
-        self.backup = Some(Backup { saved, model: self.model.clone(), dismissed: BTreeSet::new() });
-        Ok(true)
-    }
-
-    /// Continues from the backup on new nodes, while all programs keep running.
-    pub async fn restore(&mut self) -> Checked<bool> {
-        let Some(backup) = self.backup.as_ref().filter(|_| self.restores < RESTORES_MAX) else { return Ok(false) };
-        self.site.heal().await?;
-        self.check_sound()?;
-        self.site.witness.lock().was_restored = true;
-        let lost = self.site.cluster.clone();
-        lost.ids().into_iter().for_each(|id| lost.kill(id, false));
-        self.site.cluster = lost.successor(&backup.saved).await.map_err(|what| Broken { rule: Rule::Kept, what })?;
-        self.site.disturb(Duration::ZERO);
-        self.site.heal().await?;
-        self.restores += 1;
-        self.has_new_node = false;
-
-        let before = std::mem::replace(&mut self.model, backup.model.clone());
-        let dismissed = backup.dismissed.clone();
-        let backup_ms = backup.saved.record.source.as_ref().map_or(0, |source| source.time_ms);
-        // The restore undoes resets and removals of consumers too.
-        let finished = self.journal.lock().ever_finished.clone();
-        self.journal.lock().finished = finished;
-        for (&user, program) in &mut self.programs {
-            for (&place, room) in &before.rooms {
-                if !self.model.may_read(user, place) || self.model.rooms[&place].id != room.id {
-                    program.lose(place);
-                }
-            }
-            for task in &mut program.tasks {
-                let room = self.model.rooms.get(&task.place);
-                let has_consumer = match task.scope {
-                    Scope::Room => room.is_some_and(|room| room.consumers.contains_key(&(user, task.scope))),
-                    Scope::Filter => self.model.filters.contains_key(&user),
-                };
-                // After a hand-over, the restored consumer may have an earlier name than the worker's.
-                let is_renamed = task.scope == Scope::Room && self.hand_overs > 0;
-                task.may_end |= self.model.revoked.contains(&user) || task.is_worker && (!has_consumer || is_renamed);
-            }
-        }
-
-        self.sign_notice(backup_ms).await?;
-        // The manual asks for these steps.
-        let admin = self.bus(User::Ada);
-        for user in before.revoked.difference(&self.model.revoked) {
-            self.ask(User::Ada, Wish::EndKeys(user.name()));
-            self.site.insist(async || admin.client().reinstate_user(&user.handle()).await).await?;
-        }
-        for place in self.model.places() {
-            let id = self.model.room(place).id;
-            for (_, member) in dismissed.iter().filter(|(room, _)| *room == id) {
-                self.dismiss(User::Ada, place, *member).await?;
-            }
-            self.audit(place).await?;
-        }
-        Ok(true)
-    }
-
-    /// Signs the notice of the restore again, as an operator does after a new certificate authority.
-    async fn sign_notice(&self, lost_from_ms: u64) -> Checked {
-        let bus = self.bus(User::Ada);
-        let history = self.site.insist(async || bus.client().last_restore_ms().await).await?.unwrap_or_default();
-        let lost_until_ms = self.site.platform().wall_ms();
-        let mut notice = RestoreNotice { history, lost_from_ms, lost_until_ms, signatures: Vec::new() };
-        notice.signatures.push(authority_signature(&notice.signed_bytes(self.site.cluster.cluster_id())).into());
-        Ok(self.site.insist(async || bus.client().put_restore_notice(notice.clone()).await).await?)
     }
 
     pub fn check_sound(&self) -> Checked {

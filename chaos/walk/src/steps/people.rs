@@ -109,18 +109,26 @@ impl World {
         if user == User::Ada {
             return Ok(false);
         }
+        let is_given = self.model.revoked.remove(&user);
+        if !is_given {
+            self.model.revoked.insert(user);
+        }
+        self.set_access(user, is_given).await.map(|()| true)
+    }
+
+    /// Has the admin reinstate or revoke a user.
+    pub async fn set_access(&mut self, user: User, is_given: bool) -> Checked {
         let admin = self.bus(User::Ada);
-        let missing = if self.model.revoked.remove(&user) {
-            self.ask(User::Ada, Wish::EndKeys(user.name()));
+        self.ask(User::Ada, Wish::EndKeys(user.name()));
+        let missing = if is_given {
             self.site.insist(async || admin.client().reinstate_user(&user.handle()).await).await?.missing
         } else {
-            self.model.revoked.insert(user);
             self.program(user).tasks.iter_mut().for_each(|task| task.may_end = true);
             self.site.insist(async || admin.client().revoke_user(&user.handle()).await).await?.missing
         };
         self.await_missing(&missing).await?;
 
-        if self.is_active(user) {
+        if is_given {
             let share = async || {
                 let mut keys = admin.keys().share_with_returned(&user.handle()).await?;
                 // A rekeyed user is not taken back into the earlier rooms for requests.
@@ -131,7 +139,7 @@ impl World {
         } else {
             self.end_keys(user, Ending::Access).await?;
         }
-        Ok(true)
+        Ok(())
     }
 
     /// Has the admin run the steps that follow the end of a key, as every command that ends one does.
@@ -139,7 +147,7 @@ impl World {
         let admin = self.bus(User::Ada);
         self.ask(User::Ada, Wish::EndKeys(user.name()));
         let handle = user.handle();
-        let aftermath = Aftermath { caller: &admin, others: &[], user: &handle, ending: &ending, vouch: &|_| true };
+        let aftermath = Aftermath { caller: &admin, others: &[], user: &handle, ending: &ending };
         let end = async || {
             let mut report = EndReport::default();
             aftermath.run(&mut report).await.map(|()| report)
@@ -162,18 +170,14 @@ impl World {
         if user == User::Ada || !self.is_active(user) {
             return Ok(false);
         }
+        let is_given = !self.model.granted.remove(&user);
+        if is_given {
+            self.model.granted.insert(user);
+        }
+        self.set_grant(user, is_given).await?;
+
         let admin = self.bus(User::Ada);
         let client = admin.client();
-        let principal = Principal::User(user.handle());
-        let rights = [Right::Publish];
-        let missing = if self.model.granted.remove(&user) {
-            self.site.insist(async || client.remove_grant(&principal, &all_rooms(), &rights).await).await?.missing
-        } else {
-            self.model.granted.insert(user);
-            self.site.insist(async || client.add_grant(&principal, &all_rooms(), &rights).await).await?.missing
-        };
-        self.await_missing(&missing).await?;
-
         for place in self.model.places() {
             let check = async || client.check_access(Some(&user.handle()), Right::Publish, &place.subject()).await;
             let answer = self.site.insist(check).await?;
@@ -184,6 +188,21 @@ impl World {
             );
         }
         Ok(true)
+    }
+
+    /// Has the admin give a user the grant to publish, or take it away.
+    pub async fn set_grant(&self, user: User, is_given: bool) -> Checked {
+        let admin = self.bus(User::Ada);
+        let client = admin.client();
+        let principal = Principal::User(user.handle());
+        let rights = [Right::Publish];
+        self.ask(User::Ada, Wish::Grant(user.name()));
+        let missing = if is_given {
+            self.site.insist(async || client.add_grant(&principal, &all_rooms(), &rights).await).await?.missing
+        } else {
+            self.site.insist(async || client.remove_grant(&principal, &all_rooms(), &rights).await).await?.missing
+        };
+        self.await_missing(&missing).await.map(drop)
     }
 
     /// Replaces a user's key as the manual says: the others verify the new device, and each room takes the user again.

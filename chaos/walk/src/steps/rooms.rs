@@ -175,6 +175,9 @@ impl World {
         if !self.attempt(place, may_manage, admit).await? {
             return Ok(false);
         }
+        if before.is_some() {
+            self.note_reduction(place, member, Some(role));
+        }
         self.note_member(place, member, role, before.is_none().then_some(user)).await
     }
 
@@ -225,11 +228,8 @@ impl World {
         }
 
         self.program(member).lose(place);
-        let room = self.model.room(place);
-        room.members.remove(&member);
-        if let Some(backup) = &mut self.backup {
-            backup.dismissed.insert((room.id, member));
-        }
+        self.model.room(place).members.remove(&member);
+        self.note_reduction(place, member, None);
         self.check_members(place).await
     }
 

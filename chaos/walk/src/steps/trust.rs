@@ -3,8 +3,12 @@
 use unibus_client::{Error, ErrorCode, Reason};
 use unibus_host::files::{Identity, Root};
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceKind, RoomRole, UserRole};
+use unibus_proto::v1::grant_service_client::GrantServiceClient;
+use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
+use unibus_proto::v1::user_service_client::UserServiceClient;
+use unibus_proto::v1::{self, DeviceKind, Right, RoomRole, UserRole};
 use unibus_sim::root;
+use unibus_sim_node::cluster::client_address;
 
 use super::rooms::settings;
 use crate::coverage::api;
@@ -49,8 +53,9 @@ impl World {
     pub async fn certify(&mut self) -> Checked<bool> {
         let admin = self.bus(User::Ada);
         self.create_root(&admin).await?;
-        let missing = self.site.insist(async || admin.client().list_uncertified().await).await?;
-        ensure!(Counts, missing.is_empty(), "a change has not certified {missing:?}");
+        let missing = self.site.insist(async || admin.client().list_unsigned_users().await).await?;
+        ensure!(Counts, missing.is_empty(), "the access log lacks {missing:?}");
+        self.check_unsigned_changes_refused().await?;
 
         for place in self.model.places() {
             self.ask(User::Ada, Wish::AddSpareAdmin(place.name().into()));
@@ -58,6 +63,37 @@ impl World {
             ensure!(Counts, added.is_none(), "{} has got the spare admin late", place.name());
         }
         Ok(true)
+    }
+
+    /// Checks that not even a node's local socket changes access without an entry of the log.
+    async fn check_unsigned_changes_refused(&self) -> Checked {
+        self.site.await_calm().await?;
+        let node = self.site.cluster.ids().into_iter().rfind(|id| self.site.cluster.is_awake(*id));
+        let socket = self.site.platform().local().channel(&client_address(node.expect("the site has healed")));
+        let mut users = UserServiceClient::new(socket.clone());
+        let mut grants = GrantServiceClient::new(socket.clone());
+        let mut invitations = InvitationServiceClient::new(socket);
+        let id = || self.bus(User::Ada).client().new_producer_id().0.repeat(2).into();
+        let bob = || User::Bob.name().to_owned();
+        let grant = || Some(v1::Grant { filter: ">".into(), rights: vec![Right::Subscribe.into()] });
+
+        let promotion = v1::SetUserRoleRequest { request_id: id(), handle: bob(), role: UserRole::Admin.into() };
+        let refusals = [
+            users.set_user_role(promotion).await.err(),
+            users.revoke_user(v1::RevokeUserRequest { request_id: id(), handle: bob() }).await.err(),
+            users.reinstate_user(v1::ReinstateUserRequest { request_id: id(), handle: bob() }).await.err(),
+            grants.add_grant(v1::AddGrantRequest { request_id: id(), principal: bob(), grant: grant() }).await.err(),
+            grants
+                .remove_grant(v1::RemoveGrantRequest { request_id: id(), principal: bob(), grant: grant() })
+                .await
+                .err(),
+            invitations
+                .withdraw_invitation(v1::WithdrawInvitationRequest { request_id: id(), user: bob() })
+                .await
+                .err(),
+        ];
+        ensure!(Access, refusals.iter().all(Option::is_some), "unsigned changes of access give {refusals:?}");
+        Ok(())
     }
 
     /// Publishes from a new container, which has the user's bundle and no disk. Once nodes lie, it takes the place of the

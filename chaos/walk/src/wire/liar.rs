@@ -115,8 +115,11 @@ impl Liar {
 
     /// Answers each lookup as the nodes first answered it to the programs of the `past` liar.
     pub fn replay(&mut self, past: &Self) {
-        for Exchange { rpc, question, answer } in
-            past.exchanges.iter().rev().filter(|it| it.rpc.starts_with("Get") || it.rpc == "ReadRoster")
+        for Exchange { rpc, question, answer } in past
+            .exchanges
+            .iter()
+            .rev()
+            .filter(|it| it.rpc.starts_with("Get") || matches!(it.rpc, "ReadRoster" | "ReadAccess"))
         {
             self.script.insert((rpc, Some(question.clone())), answer.clone());
         }

@@ -3,6 +3,7 @@
 //! It knows what users have asked for and what their devices have signed. It believes neither answers nor the model, so
 //! no lie can mislead it.
 
+mod access;
 mod runs;
 mod secrets;
 mod signatures;
@@ -16,7 +17,7 @@ use prost::Message;
 use unibus_client::RoomSettings;
 use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp, UserCertificate};
+use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp};
 use unibus_sim_node::sim::random::hash_bytes;
 
 use crate::model::Number;
@@ -71,17 +72,19 @@ pub enum Wish {
     History(String, &'static str),
     /// Replaces a user's key in the cluster and in the rooms.
     Rekey(&'static str),
-    /// Certifies a user's key without new rights.
+    /// Adds a user without any rights.
     Certify(&'static str),
     /// Certifies the room of a subject, and not its creator's key.
     CertifyRoom(String),
     Promote(&'static str),
     /// Lets a user create rooms for services under a filter.
     Entitle(&'static str, String),
+    /// Gives a user the grant to publish, or takes it away.
+    Grant(&'static str),
     Invite(String, &'static str),
     AddDevice,
     EndDevices,
-    /// Signs the ends of what a user has lost, or undoes the end of the user's access.
+    /// Revokes or reinstates a user, or records the user's ended devices in rooms.
     EndKeys(&'static str),
     BackUpKeys,
 }
@@ -159,7 +162,14 @@ pub struct Witness {
     holders: BTreeMap<Bytes, Hash>,
     /// The payload of every document that was judged.
     documents: BTreeMap<Hash, Bytes>,
-    certificates: Vec<UserCertificate>,
+    /// The entries of the access log that were judged.
+    entries: BTreeSet<Hash>,
+    /// The users who were ever made admins.
+    admins: BTreeSet<String>,
+    /// The users who were ever entitled to create rooms, each with a filter.
+    creators: BTreeSet<(String, String)>,
+    /// The losses that each user has signed in rooms: the signer, the room, the member, and the role that was left.
+    losses: BTreeSet<(&'static str, Bytes, String, RoomRole)>,
     rooms: BTreeMap<Bytes, Room>,
     rosters: BTreeMap<Hash, Roster>,
     keyrings: BTreeMap<Hash, KeyringTerms>,
@@ -262,11 +272,13 @@ impl Witness {
     fn judge(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes) -> Checked {
         self.count(sender, rpc, request)?;
         let mut documents = Vec::new();
-        visit(&rpc.request, request, &mut |field, value| {
-            if let ("Signed", Value::Bytes(signed)) = (field.type_name.as_str(), value) {
-                documents.push(decode(signed));
-            }
+        let mut records = Vec::new();
+        visit(&rpc.request, request, &mut |field, value| match (field.type_name.as_str(), value) {
+            ("Signed", Value::Bytes(signed)) => documents.push(decode(signed)),
+            ("AccessRecord", Value::Bytes(record)) => records.push(decode(record)),
+            _ => {}
         });
+        records.iter().try_for_each(|record| self.judge_record(sender, record))?;
         documents.iter().try_for_each(|signed| self.judge_document(sender, signed))?;
 
         match rpc.name.as_str() {

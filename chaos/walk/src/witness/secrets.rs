@@ -118,13 +118,13 @@ impl Witness {
     }
 
     /// Returns whether an admin has ever certified a room, or entitled its creator to its subject.
-    pub(super) fn is_entitled(&self, room: &Room) -> bool {
+    fn is_entitled(&self, room: &Room) -> bool {
         let Room { subject, creator, .. } = room;
         let covers = |filter: &String| {
             filter.parse::<SubjectFilter>().is_ok_and(|filter| filter.matches(&subject.parse().expect("a subject")))
         };
-        let mut certificates = self.certificates.iter().filter(|certificate| certificate.user == *creator);
-        room.is_certified || certificates.any(|it| it.is_admin || it.creates.iter().any(covers))
+        let has_grant = self.creators.iter().any(|(user, filter)| user == creator && covers(filter));
+        room.is_certified || self.admins.contains(creator) || has_grant
     }
 
     fn check_creator(&self, sender: Sender, room: &Room) -> Checked {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use unibus_proto::v1::{
-    Acceptance, DeviceBundle, DeviceList, Invitation, KeyChange, KeyEnd, KeyEndExtent, Keyring, RoomInvitation,
-    RoomPolicy, RoomRole, RosterEvent, RosterOp, Signed, UserCertificate,
+    Acceptance, DeviceBundle, DeviceList, Invitation, Keyring, RoomInvitation, RoomPolicy, RoomRole, RosterEvent,
+    RosterOp, Signed,
 };
 
 use super::{Hash, Member, Room, Roster, Sender, Wish, Witness, decode, hash};
@@ -20,26 +20,9 @@ impl Witness {
         }
         match signed.r#type.as_str() {
             "roster-event" => self.judge_event(sender, id, &decode(payload))?,
-            "user-certificate" => self.judge_certificate(sender, decode(payload))?,
             "device-list" => self.judge_devices(sender, &decode(payload))?,
             "invitation" => self.judge_invitation(sender, &decode(payload))?,
             "room-invitation" => self.judge_room_invitation(sender, &decode(payload))?,
-            "key-change" => {
-                let change: KeyChange = decode(payload);
-                let is_asked = self.wishes_of(sender).any(|it| matches!(it, Wish::Rekey(user) if *user == change.user));
-                let is_new_key = self.newest_key(&change.user) == hash(&change.user_key);
-                ensure!(Asked, is_asked && is_new_key, "has signed {change:?}");
-            }
-            "key-end" => {
-                let end: KeyEnd = decode(payload);
-                let names_user =
-                    |wish: &Wish| matches!(wish, Wish::EndKeys(user) | Wish::Invite(_, user) if *user == end.user);
-                let is_asked = self.wishes_of(sender).any(names_user) && end.root == self.newest_key(RECOVERY);
-                // A node can have the access of a key ended, which an admin can undo, but never the key in use itself.
-                let is_in_use = |user: &String| self.newest_key(user).starts_with(&end.key_id);
-                let is_harmful = end.extent() == KeyEndExtent::Permanent && self.user_keys.keys().any(is_in_use);
-                ensure!(Asked, is_asked && !is_harmful, "has signed {end:?} for {:?}", self.wishes);
-            }
             "acceptance" => {
                 let acceptance: Acceptance = decode(payload);
                 ensure!(Asked, self.newest_key(sender.user) == hash(&acceptance.user_key), "has signed {acceptance:?}");
@@ -53,6 +36,8 @@ impl Witness {
                 self.holders.insert(bundle.device_id, bundle.user_key_fingerprint);
             }
             "keyring" => drop(self.keyrings.insert(id, decode::<Keyring>(payload).terms.unwrap_or_default())),
+            // The entry that a head seals is judged with its record, and a journal holds only earlier documents.
+            "access-head" | "journal" => {}
             // These two state only the device's own keys.
             other => {
                 ensure!(Asked, matches!(other, "token" | "one-time-key"), "has signed a {other}, which has no rule");
@@ -62,7 +47,7 @@ impl Witness {
     }
 
     /// The current key of a user; empty if there is no such user.
-    fn newest_key(&self, user: &str) -> Hash {
+    pub(super) fn newest_key(&self, user: &str) -> Hash {
         self.user_keys.get(user).and_then(|keys| keys.last()).cloned().unwrap_or_default()
     }
 
@@ -127,9 +112,13 @@ impl Witness {
         let user = event.subject_user.as_str();
         let room = self.rooms.get(&event.room_id);
         let is_asked = room.is_some_and(|room| self.wishes_of(sender).any(|wish| asks_for(wish, room, before, event)));
+        // A device repeats its own lost removals and demotions by itself.
+        let loss = (sender.user, event.room_id.clone(), user.to_owned(), event.role());
+        let may_be_loss = matches!(event.op(), RosterOp::Remove | RosterOp::Leave | RosterOp::Role);
+        let is_repeat = may_be_loss && !self.losses.insert(loss) && self.was_restored;
         let subject = room.map_or("an unknown room", |room| &room.subject);
         let change = format!("{:?} of {user:?} as {:?} with {:?}", event.op(), event.role(), event.policy);
-        ensure!(Asked, is_asked, "has signed {change} in {subject} for {:?}", self.wishes);
+        ensure!(Asked, is_asked || is_repeat, "has signed {change} in {subject} for {:?}", self.wishes);
 
         // Nodes that hide the root can hand a false key to an admin who has not compared the true one.
         let knows_key = sender.has_root || self.pins_of(sender).compared_users.contains(user);
@@ -138,61 +127,6 @@ impl Witness {
         if let Some(room) = self.rooms.get_mut(&event.room_id) {
             room.was_queue |= event.until_acked();
         }
-        Ok(())
-    }
-
-    fn judge_certificate(&mut self, sender: Sender, certificate: UserCertificate) -> Checked {
-        let UserCertificate { user, key_fingerprint, .. } = &certificate;
-        if let Some(creation) = self.documents.get(key_fingerprint).map(decode::<RosterEvent>) {
-            return self.judge_room_certificate(sender, &certificate, &creation);
-        }
-        // A node can hide that a right has ended, but cannot invent one.
-        let earlier = || self.certificates.iter().filter(|earlier| earlier.user == *user);
-        let mut may_be_admin = earlier().any(|earlier| earlier.is_admin);
-        let mut filters: Vec<_> = earlier().flat_map(|earlier| &earlier.creates).collect();
-        let mut is_asked = false;
-        for wish in self.wishes_of(sender) {
-            match wish {
-                Wish::Certify(named) | Wish::Rekey(named) | Wish::EndKeys(named) | Wish::Invite(_, named)
-                    if named == user => {}
-                Wish::Promote(named) if named == user => may_be_admin = true,
-                Wish::Entitle(named, filter) if named == user => filters.push(filter),
-                _ => continue,
-            }
-            is_asked = true;
-        }
-
-        let is_true_key = match certificate.is_invitation {
-            true => *key_fingerprint == self.invitation,
-            false => self.is_key_of(user, key_fingerprint),
-        };
-        let has_rights = (may_be_admin || !certificate.is_admin)
-            && (user == RECOVERY || !certificate.is_spare_admin)
-            && certificate.creates.iter().all(|filter| filters.contains(&filter));
-        let is_right = is_asked && is_true_key && has_rights && certificate.root == self.newest_key(RECOVERY);
-        ensure!(Asked, is_right, "has signed {certificate:?} for {:?}", self.wishes);
-        self.certificates.push(certificate);
-        Ok(())
-    }
-
-    fn judge_room_certificate(&mut self, sender: Sender, stated: &UserCertificate, creation: &RosterEvent) -> Checked {
-        let wish = Wish::CertifyRoom(creation.subject.clone());
-        // A room outlives its creator's key with the right that it had.
-        let outlives = |asked: &Wish| matches!(asked, Wish::EndKeys(user) if *user == creation.subject_user);
-        let was_entitled = self.is_entitled(&self.rooms[&creation.room_id]);
-        let is_asked = match &stated.creates[..] {
-            [] => self.wishes_of(sender).any(outlives),
-            [subject] if *subject == creation.subject => {
-                self.wishes_of(sender).any(|asked| *asked == wish || (outlives(asked) && was_entitled))
-            }
-            _ => false,
-        };
-        let is_right = is_asked
-            && stated.user == creation.subject_user
-            && !stated.is_admin
-            && stated.root == self.newest_key(RECOVERY);
-        ensure!(Asked, is_right, "has signed {stated:?} for {:?}", self.wishes);
-        self.rooms.get_mut(&creation.room_id).expect("a judged creation").is_certified |= !stated.creates.is_empty();
         Ok(())
     }
 
