@@ -376,7 +376,8 @@ impl<E: Env> GroupOpener<E> {
         let base = replica.applied_meta().last_log_id;
         log.begin_after(base).await.map_err(io_at("purge the log in", &config.dir))?;
         if config.recover {
-            let alone = recover::append_sole_member_entries(&log, &self.identity, self.opened_at_ms);
+            let alone =
+                recover::append_sole_member_entries(&log, &self.identity, config.lost_from_ms, self.opened_at_ms);
             alone.await.map_err(io_at("recover the log in", &dir))?;
         }
         replica.segments.report_to(self.faults.clone());

@@ -1,5 +1,5 @@
 //! `unibus-node admin add`: adds the first admin of a cluster, through the local socket of one of its nodes. `dev` also
-//! uses these functions, to add its admin, to look up its root and to get the status of its nodes.
+//! uses these functions, to add its admin, to look up its root and its access log, and to get the status of its nodes.
 #![allow(clippy::disallowed_methods)] // A tool for operators: sockets and time.
 
 use std::io;
@@ -8,17 +8,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
+use prost::Message as _;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Response, Status};
 use unibus_host::files::PublicCard;
 use unibus_proto::id::Handle;
+use unibus_proto::v1::access_change::Change;
+use unibus_proto::v1::access_service_client::AccessServiceClient;
 use unibus_proto::v1::cluster_service_client::ClusterServiceClient;
+use unibus_proto::v1::inspect_closed_response::Answer;
+use unibus_proto::v1::opening_service_client::OpeningServiceClient;
 use unibus_proto::v1::trust_service_client::TrustServiceClient;
 use unibus_proto::v1::user_service_client::UserServiceClient;
 use unibus_proto::v1::{
-    AddUserRequest, AddUserResponse, ClusterRoot, GetCertificatesRequest, GetCertificatesResponse, GetStatusRequest,
-    GetStatusResponse, GetUserRequest, Signed, User, UserRole, UserStatus,
+    AccessChange, AccessEntry, AddUserRequest, AddUserResponse, ClusterRoot, GetCertificatesRequest, GetStatusRequest,
+    GetStatusResponse, GetUserRequest, InspectClosedRequest, ReadAccessRequest, Signed, User, UserRole, UserStatus,
 };
 use unibus_raft_store::env::Rng;
 
@@ -53,6 +58,9 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     let what = if answer.created { "is an admin of the cluster now" } else { "was an admin already" };
     println!("{} {what}, key {}", card.handle, card.fingerprint());
     let has_root = find_root(&socket).await?.is_some();
+    if is_closed(&socket).await? {
+        eprintln!("the cluster is closed after a restore or a recovery; first open it with `unibusctl trust open`");
+    }
     eprintln!("{}", describe_next_steps(&card, &args.config, &file, has_root));
     Ok(())
 }
@@ -64,18 +72,18 @@ fn describe_next_steps(card: &PublicCard, config: &Path, file: &NodeFile, has_ro
         None => config.with_file_name(&file.tls.client_ca),
     };
     let nodes: Vec<String> = file.cluster.node.iter().map(|node| format!("--node {}", node.client)).collect();
-    let certification = match has_root {
+    let signing = match has_root {
         false => format!("  unibusctl --profile {handle} trust init"),
         true => format!(
-            "Before {handle} can add users or create rooms, a certified admin runs `unibusctl trust init --user \
-             {handle}`.\nIf there is none, run that with UNIBUS_CREDENTIALS_FILE={ROOT_FILE}. If that file is lost \
+            "Before {handle} can add users or create rooms, another admin runs `unibusctl trust init`.\n\
+             If there is none, run that with UNIBUS_CREDENTIALS_FILE={ROOT_FILE}. If that file is lost \
              too, {handle} runs `unibusctl trust init --replace`."
         ),
     };
     format!(
         "next, on the machine that has {handle}.identity and a copy of {}, run:\n  \
          unibusctl profile add {handle} --identity {handle}.identity --ca {} {}\n  \
-         unibusctl --profile {handle} status\n{certification}",
+         unibusctl --profile {handle} status\n{signing}",
         ca.display(),
         file.tls.client_ca.file_name().unwrap_or_default().display(),
         nodes.join(" "),
@@ -91,27 +99,58 @@ pub(crate) async fn find_user(socket: &Path, handle: &Handle) -> Result<Option<U
     match call_with_retries(socket, request, call).await {
         Ok(answer) => Ok(answer.user),
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
-        Err(status) => Err(format!("look up user {handle} through {}: {}", socket.display(), status.message())),
+        Err(status) => Err(describe_failure(&format!("look up user {handle}"), socket, &status)),
     }
 }
 
 /// Looks up the cluster's root of trust through a node's local socket; `None` if it has none.
 pub(crate) async fn find_root(socket: &Path) -> Result<Option<ClusterRoot>, String> {
-    Ok(get_certificates(socket, GetCertificatesRequest::default()).await?.root)
-}
-
-/// Returns true if the node at the local `socket` has a certificate under `root` for the user key with this fingerprint.
-pub(crate) async fn is_certified(socket: &Path, root: &ClusterRoot, key: [u8; 32]) -> Result<bool, String> {
-    let request = GetCertificatesRequest { root: root.fingerprint.clone(), key_fingerprint: key.to_vec().into() };
-    Ok(!get_certificates(socket, request).await?.paths.is_empty())
-}
-
-async fn get_certificates(socket: &Path, request: GetCertificatesRequest) -> Result<GetCertificatesResponse, String> {
     let call = |channel: Channel, request: GetCertificatesRequest| async move {
         TrustServiceClient::new(channel).get_certificates(request).await
     };
-    let answer = call_with_retries(socket, request, call).await;
-    answer.map_err(|status| format!("look up the root of trust through {}: {}", socket.display(), status.message()))
+    let answer = call_with_retries(socket, GetCertificatesRequest::default(), call).await;
+    Ok(answer.map_err(|status| describe_failure("look up the root of trust", socket, &status))?.root)
+}
+
+/// Returns true if an entry of the access log adds `user_key`. It takes the word of the node at the local `socket`.
+pub(crate) async fn is_in_access_log(socket: &Path, user_key: &[u8]) -> Result<bool, String> {
+    let call = |channel: Channel, request: ReadAccessRequest| async move {
+        AccessServiceClient::new(channel).read_access(request).await
+    };
+    let adds_key = |change: AccessChange| match change.change {
+        Some(Change::User(user)) => user.user_key == user_key,
+        Some(Change::Accept(accepted)) => accepted.user_key == user_key,
+        _ => false,
+    };
+    let mut from_height = 1;
+    loop {
+        let page = call_with_retries(socket, ReadAccessRequest { from_height, is_brief: true }, call).await;
+        let records = page.map_err(|status| describe_failure("read the access log", socket, &status))?.records;
+        if records.is_empty() {
+            return Ok(false);
+        }
+        from_height += records.len() as u64;
+        let entries = records.into_iter().filter_map(|record| AccessEntry::decode(record.entry).ok());
+        if entries.flat_map(|entry| entry.changes).any(adds_key) {
+            return Ok(true);
+        }
+    }
+}
+
+/// Returns true if the cluster of the node at the local `socket` is closed after a restore or a recovery.
+pub(crate) async fn is_closed(socket: &Path) -> Result<bool, String> {
+    let call = |channel: Channel, request: InspectClosedRequest| async move {
+        OpeningServiceClient::new(channel).inspect_closed(request).await
+    };
+    // An empty query asks for the status.
+    let answer = call_with_retries(socket, InspectClosedRequest::default(), call).await;
+    let answer =
+        answer.map_err(|status| describe_failure("ask whether the cluster is closed", socket, &status))?.answer;
+    Ok(matches!(answer, Some(Answer::Status(status)) if status.is_closed))
+}
+
+fn describe_failure(step: &str, socket: &Path, status: &Status) -> String {
+    format!("{step} through {}: {}", socket.display(), status.message())
 }
 
 /// Adds an admin through a node's local socket. `devices` holds the signed device list and device bundles; without it,

@@ -86,9 +86,9 @@ pub enum Command {
 /// profile and the folder with the cluster's keys, called the plan. It then starts the nodes, and sets up the root of
 /// trust.
 ///
-/// Later runs send renewed certificates and changed settings, add and move nodes, set up rebuilt hosts and
-/// restored clusters, and run `unibusctl trust init` for a cluster without a root. You can interrupt the command and
-/// repeat it. It never forms a cluster a second time.
+/// Later runs send renewed certificates and changed settings, add and move nodes, and set up rebuilt hosts. They run
+/// `unibusctl trust open` for a restored or recovered cluster, and `unibusctl trust init` for one without a root. You
+/// can interrupt the command and repeat it. It never forms a cluster a second time.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   unibus-node install cluster.toml --admin alice
@@ -107,7 +107,7 @@ pub struct Install {
     /// the command stops there. Deploy it, and repeat the command, which then waits for the nodes and finishes
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
-    /// Add and move nodes, and create a missing root, without asking for confirmation
+    /// Add and move nodes, open a restored or recovered cluster, and create a missing root, without asking for confirmation
     #[arg(long)]
     pub yes: bool,
 }
@@ -319,7 +319,8 @@ pub struct CheckHost {
 #[command(after_help = "Use this command only when a majority of the hosts, such as two of three, are permanently \
                   lost together with their disks. Messages that were stored only on those hosts cannot be recovered. \
                   Stop the node on this host first. Started as root, the command continues as the system user that \
-                  owns the node's keys. Without --others-are-lost, the command only reports what it would do.
+                  owns the node's keys. Without --others-are-lost, the command only reports what it would do. The \
+                  recovered cluster serves nobody until `unibusctl trust open` has opened it.
 
 Examples:
   sudo unibus-node recover
@@ -347,7 +348,7 @@ pub struct Recover {
 Examples:
   unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
   unibus-node restore /mnt/backup/unibus --hosts cluster.toml --ca old-plan/ca
-  unibus-node install cluster.toml                   starts the restored cluster
+  unibus-node install cluster.toml                   starts and opens the cluster
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
 pub struct Restore {

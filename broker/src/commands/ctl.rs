@@ -21,6 +21,17 @@ pub(super) const CLI_PROGRAM_NAME: &str = "unibusctl";
 /// cluster may be down.
 const QUESTION_TIMEOUT: &str = "8s";
 
+/// The exit code with which `unibusctl` says that it has done only a part of its work.
+const PARTIAL_EXIT_CODE: i32 = 3;
+
+/// The extent to which a command has done its work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Completion {
+    Whole,
+    /// The command has printed the steps that remain.
+    Partial,
+}
+
 /// Finds `unibusctl` beside this executable, or else on the `PATH`.
 pub(super) fn find_program() -> Option<PathBuf> {
     find_beside_executable().or_else(find_on_path)
@@ -48,7 +59,7 @@ pub(super) struct ClusterView {
     pub members: Vec<Member>,
     pub statuses: Vec<NodeStatus>,
     pub problems: Vec<String>,
-    /// True if the cluster reports that it has no root of trust.
+    /// True if the cluster reports that its access log has not begun, or lacks an active user.
     pub lacks_root: bool,
 }
 
@@ -70,8 +81,7 @@ impl Ctl {
         let ca = plan::client_ca_file(out).map_err(|error| error.to_string())?;
         let authorities = tls::load_chain(&ca).map_err(|error| error.to_string())?;
         let config = files::config_dir().unwrap_or_default();
-        for profile_name in list_profiles(&config) {
-            let Ok(profile) = Profile::load(&files::profile_path(&config, &profile_name)) else { continue };
+        for (profile_name, profile) in load_profiles(&config) {
             if tls::load_chain(&profile.ca).is_ok_and(|trusted| trusted.iter().any(|it| authorities.contains(it))) {
                 return Ok(Self { program, plan: out.into(), profile_name, profile });
             }
@@ -101,12 +111,14 @@ impl Ctl {
         self.attempt(arguments).map_err(|reported| reported.message)
     }
 
-    /// Runs a command that may ask the operator questions. All its output goes to standard error.
-    pub fn run_in_terminal(&self, arguments: &[&str]) -> Result<(), String> {
+    /// Runs a command that asks the operator questions, unless `is_confirmed`. All its output goes to standard error.
+    pub fn run_in_terminal(&self, arguments: &[&str], is_confirmed: bool) -> Result<Completion, String> {
         let mut command = Command::new(&self.program);
-        command.args(["--profile", &self.profile_name]).args(arguments).stdout(io::stderr());
+        command.args(["--profile", &self.profile_name]).args(arguments).args(is_confirmed.then_some("--yes"));
+        command.stdout(io::stderr());
         match command.status() {
-            Ok(status) if status.success() => Ok(()),
+            Ok(status) if status.success() => Ok(Completion::Whole),
+            Ok(status) if status.code() == Some(PARTIAL_EXIT_CODE) => Ok(Completion::Partial),
             Ok(status) => Err(format!("{CLI_PROGRAM_NAME} ended with {status}, for the reason above")),
             Err(error) => Err(format!("run {}: {error}", self.program.display())),
         }
@@ -182,7 +194,12 @@ impl Ctl {
     /// Brings the plan up to date with the cluster, and returns the cluster's nodes. Fails if the plan is an outdated
     /// copy. A cluster that does not answer may need the plan in order to start, so that only gives a note and `None`.
     pub fn follow_cluster(&self) -> Result<Option<ClusterView>, String> {
-        let view = self.view().inspect_err(|why| eprintln!("note: the plan was not compared with its cluster: {why}"));
+        self.follow_view(self.view())
+    }
+
+    /// Like [`follow_cluster`](Self::follow_cluster), with the result of a call of [`view`](Self::view).
+    pub fn follow_view(&self, view: Result<ClusterView, String>) -> Result<Option<ClusterView>, String> {
+        let view = view.inspect_err(|why| eprintln!("note: the plan was not compared with its cluster: {why}"));
         let Ok(view) = view else { return Ok(None) };
         for change in plan::follow_cluster(&view.members, &self.plan).map_err(|error| error.to_string())? {
             eprintln!("the plan now knows that {change}");
@@ -220,12 +237,14 @@ struct Reported {
     printed: String,
 }
 
-/// Returns the names of the user's profiles, beginning with those that `unibusctl` would choose.
-fn list_profiles(config: &Path) -> Vec<String> {
+/// Returns the user's readable profiles with their names, beginning with those that `unibusctl` would choose.
+pub(super) fn load_profiles(config: &Path) -> Vec<(String, Profile)> {
     let entries = fs::read_dir(files::profile_path(config, "any").with_file_name("")).into_iter().flatten().flatten();
     let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned());
     let mut all: Vec<String> = entries.filter_map(name).collect();
     all.sort();
     let chosen = [env::var("UNIBUS_PROFILE").ok(), fs::read_to_string(config.join("current")).ok()];
-    chosen.into_iter().flatten().map(|name| name.trim().to_owned()).chain(all).collect()
+    let names = chosen.into_iter().flatten().map(|name| name.trim().to_owned()).chain(all);
+    let load = |name: String| Profile::load(&files::profile_path(config, &name)).ok().map(|profile| (name, profile));
+    names.filter_map(load).collect()
 }

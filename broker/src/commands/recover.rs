@@ -53,7 +53,7 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
 
     let name = &resolved.name;
     let bundled = load_bundled_identities(&resolved.certificate_source.dir)?;
-    let KnownCluster { others, without_spare, candidates, entries } =
+    let KnownCluster { others, without_spare, candidates, entries, last_entry_ms } =
         read_known_cluster(&env, identity, &config, bundled).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
@@ -79,7 +79,7 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
              that reports the most log entries"
         ));
     }
-    become_only_node(env, identity, config).await?;
+    become_only_node(env, identity, StoreConfig { lost_from_ms: last_entry_ms, ..config }).await?;
     net.close().await;
     println!("{name} is now the only node of the cluster, without {names}");
     eprintln!("{}", describe_next_steps(&without_spare, without_spare.len() < others.len()));
@@ -89,12 +89,10 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
 /// Returns the instructions to print after a recovery. `lost` has the lost nodes without a spare identity.
 fn describe_next_steps(lost: &[PlannedNode], some_have_spares: bool) -> String {
     let mut steps =
-        "Next: start the node (under systemd: systemctl start unibus-node), and check whether recent admin \
-                     actions were lost:\n  \
-                     unibusctl audit tail\n\
-                     On the machine that has the plan, confirm the recovery to the devices of encrypted rooms, with \
-                     the time at which this node lost contact with the others:\n  \
-                     unibusctl cert sign-restore --plan plan --since TIME"
+        "Next: start the node (under systemd: systemctl start unibus-node). It serves nobody until you open \
+                     the cluster, on the machine that has the plan:\n  \
+                     unibusctl trust open --plan plan\n\
+                     If the plan is lost too, `unibusctl trust open --help` has another way."
             .to_owned();
     if some_have_spares {
         steps.push_str(
@@ -124,6 +122,8 @@ struct KnownCluster {
     candidates: Vec<PlannedNode>,
     /// Total number of entries in this node's Raft logs.
     entries: u64,
+    /// The time of the newest entry that this node has applied in any group. It lost contact with the others after that.
+    last_entry_ms: u64,
 }
 
 /// Returns all nodes and spares of the bundle that contains the node's `folder`, or nothing if the folder is not in a
@@ -161,6 +161,7 @@ async fn read_known_cluster(
     let store = Store::open(env.clone(), identity, config.clone()).await.map_err(|error| error.to_string())?;
     let rows = store.group(GroupId::META).map(|meta| meta.view(|machine| machine.node_rows())).unwrap_or_default();
     let entries = store.groups().map(|group| group.status().last_index).sum();
+    let last_entry_ms = store.groups().map(|group| group.view(|machine| machine.log_time())).max().unwrap_or_default();
     store.shutdown().await;
     if rows.iter().any(|row| id_of(row) == identity.node && state(row) == NodeState::Removed) {
         return Err(format!("node {} was removed from the cluster; its id is never used again", identity.node));
@@ -171,7 +172,7 @@ async fn read_known_cluster(
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
     match others.is_empty() {
         true => Err("this node knows of no other nodes, so there is nothing to recover from; start it as usual".into()),
-        false => Ok(KnownCluster { others, without_spare, candidates, entries }),
+        false => Ok(KnownCluster { others, without_spare, candidates, entries, last_entry_ms }),
     }
 }
 

@@ -80,10 +80,10 @@ pub(super) async fn run(args: &Restore, bundle: Option<&Path>) -> Result<(), Str
     match bundle {
         Some(bundle) => {
             write_bundle::write_node_bundle(bundle, &args.out, &PackOptions::default())?;
-            print_fill_steps(hosts, &args.out);
+            print_fill_steps(hosts, list_path, &args.out, bundle);
         }
         None if ran_from_bundles => eprintln!(
-            "Next, send the data to the hosts, and start the nodes:\n  unibus-node install {} --out {}\n\
+            "Next, send the data to the hosts, start the nodes, and open the cluster:\n  unibus-node install {} --out {}\n\
              Keep that folder offline, in place of the old plan. Never start a node of the old cluster again.",
             list_path.display(),
             args.out.display()
@@ -253,6 +253,11 @@ async fn write_restored_plan(
     let origin = Origin { cluster, next: content.next_node_id(), authorities: args.ca.as_deref() };
     let draft = plan::draft_with_restores(list, &args.out, &SystemRng::default(), &tuning, Some(origin), &restores);
     let draft = draft.map_err(|error| error.to_string())?;
+    // The authority must be able to sign the opening.
+    draft.client_authority.sign(&[]).ok_or(
+        "--ca: the key of the client authority is not a P-256 key; pass the `ca` folder that `unibus-node plan` has \
+         created, or omit --ca",
+    )?;
     if let Some(root) = lost_plan(args).and_then(|plan| std::fs::read(plan.join(ROOT_FILE)).ok()) {
         draft.add_file(ROOT_FILE, &Zeroizing::new(root)).map_err(|error| error.to_string())?;
     }
@@ -264,10 +269,7 @@ async fn write_restored_plan(
     let places = draft.data_dirs().map(|(node, dir)| (node, Place { env: env.clone(), dir })).collect();
     let backup_ms = record.source.as_ref().map_or(0, |source| source.time_ms);
     let lost = restore::Lost { backup_ms, revisions_from: args.revisions_from.unwrap_or(0) };
-    restore::fill_at(Some(history), &draft.plan, places, &config, snapshots, lost, |notice| {
-        draft.client_authority.sign(notice)
-    })
-    .await?;
+    restore::fill_at(Some(history), &draft.plan, places, &config, snapshots, lost).await?;
     draft.finish().map_err(|error| error.to_string())
 }
 
@@ -298,7 +300,7 @@ fn print_restored_nodes(restored: &Plan, out: &Path) {
     super::plan::print_firewall_ports(&restored.nodes);
 }
 
-fn print_fill_steps(hosts: &ClusterFile, out: &Path) {
+fn print_fill_steps(hosts: &ClusterFile, list: &Path, out: &Path, bundle: &Path) {
     eprintln!(
         "Deploy the bundle. Then fill each node's blank data directory, through ssh, `kubectl exec -i` or the like:"
     );
@@ -311,10 +313,12 @@ fn print_fill_steps(hosts: &ClusterFile, out: &Path) {
         );
     }
     eprintln!(
-        "Once all nodes are ready, delete that data here, and register the new spares:\n  \
-         unibusctl node spares --plan {0}\n\
-         Keep {0} offline, in place of the old plan. Never start a node of the old cluster again.",
-        out.display()
+        "The cluster serves nobody until you open it. Then delete that data here:\n  \
+         unibus-node install {} --out {out} --bundle {}\n\
+         Keep {out} offline, in place of the old plan. Never start a node of the old cluster again.",
+        list.display(),
+        bundle.display(),
+        out = out.display()
     );
 }
 
@@ -324,7 +328,8 @@ fn print_start_steps(hosts: &ClusterFile, out: &Path) {
         false => String::new(),
     };
     eprintln!(
-        "Start the cluster with `unibus-node install`{dev}.\n\
+        "Start and open the cluster with `unibus-node install`{dev}. If you start the nodes yourself, they serve \
+         nobody until you run `unibusctl trust open`.\n\
          Keep {} offline. Never start a node of the old cluster again.",
         out.join("ca").display()
     );
@@ -339,7 +344,7 @@ fn print_client_steps(restored: &Plan, args: &Restore) {
         }
         None => eprintln!(
             "Clients do not trust the new hosts yet: give {} to all users, to replace the file that\n\
-             `unibusctl profile show` lists as ca. For a rehearsal, add a second profile with that file instead.",
+             `unibusctl profile show` lists as ca. `install` adds a second profile for you.",
             ca.display()
         ),
     }

@@ -109,7 +109,7 @@ pub(super) async fn run(
         node.service().set_development();
     }
     let used = node.service().certificates();
-    used.derive_sign_key(&resolved.certificates);
+    used.take_keys(&resolved.certificates);
     used.set(resolved.certificates.told);
     used.set_source(&resolved.certificate_source);
     if used.is_bundled() {

@@ -16,7 +16,7 @@ use unibus_client::{
     Client, ClientEvent, Credentials, CredentialsError, Environment, Error, PublisherBuilder, Reason, RoomPublisher,
     Situation, Unibus, internal,
 };
-use unibus_host::files::Identity;
+use unibus_host::files::{Identity, data_dir};
 use unibus_host::input::address;
 use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::subject::Subject;
@@ -98,6 +98,9 @@ impl Session {
             Some(saved) => credentials.backup_client(saved.clone()),
             None => credentials.client(|config| config.pinned(pin).patience(global.timeout)),
         };
+        if global.saved_cluster.is_none() {
+            attach_journal(&client);
+        }
         if global.operates_nodes {
             internal::accept_unfinished_upgrade(&client);
         }
@@ -126,6 +129,14 @@ impl Session {
     }
 }
 
+/// Makes `client` keep its journal in the user's data folder, whatever its credentials are. A change that the root or a
+/// keeper has signed on this machine is then known when the operator opens a restored cluster.
+pub fn attach_journal(client: &Client) {
+    if let Some(dir) = data_dir() {
+        internal::keep_journal_in(client, dir.join("keys"));
+    }
+}
+
 /// Prints the warnings that the SDK raises for `client` from now on, and those about the place of the key store.
 pub fn report_warnings(client: &Client, out: Output) {
     internal::on_warning(client, move |warning| out.warn(warning));
@@ -140,13 +151,22 @@ fn credentials() -> Result<&'static Credentials> {
         .ok_or_else(|| Failure::local("no credentials were loaded"))
 }
 
+/// The bus of the process's client. All callers share it, because a key store in memory must last as long as the process.
+static FIRST_BUS: OnceLock<Unibus> = OnceLock::new();
+
+/// Repeats the user's own losses of access if the command has found the cluster restored. After an outage, the next command
+/// tries again.
+pub async fn repeat_own_losses() {
+    if let Some(bus) = FIRST_BUS.get() {
+        bus.client().repeat_own_losses().await.ok();
+    }
+}
+
 /// Returns a [`Unibus`] for `client`. It uses the stored encryption keys and the trusted rooms and user keys that
 /// belong to this process's credentials.
 pub fn bus(client: Client) -> Result<Unibus> {
-    // A key store in memory must last as long as the process, so all callers with the process's client share one.
-    static FIRST: OnceLock<Unibus> = OnceLock::new();
     let credentials = credentials()?;
-    let first = FIRST.get_or_init(|| credentials.bus(client.clone()));
+    let first = FIRST_BUS.get_or_init(|| credentials.bus(client.clone()));
     // Clones of a client have their identity at the same address.
     let is_same_client = std::ptr::eq(first.client().identity(), client.identity());
     // The commands of a console share the first bus, but may name the consumers of different users.

@@ -4,7 +4,7 @@
 // With `task_group`, the only module of the crate that uses tokio's tasks and the real clocks.
 #![allow(clippy::disallowed_methods)]
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -55,6 +55,8 @@ pub struct TokioPlatform {
     /// The group that runs the connections' tasks, and the tasks that only pass messages to and from them.
     io_tasks: TaskGroup,
     saved_cluster: Option<SavedCluster>,
+    /// A node's local socket, which then takes all connections.
+    local_socket: Option<PathBuf>,
 }
 
 struct SharedResources {
@@ -92,7 +94,13 @@ impl TokioPlatform {
 
     fn with_authority(authority: Option<Certificate>) -> Self {
         let inner = SharedResources { authority, random: SystemRandom::new(), started: Instant::now() };
-        Self { inner: Arc::new(inner), io_tasks: TaskGroup::default(), saved_cluster: None }
+        Self { inner: Arc::new(inner), io_tasks: TaskGroup::default(), saved_cluster: None, local_socket: None }
+    }
+
+    /// Makes the platform connect to a node's local socket, whatever the address.
+    #[doc(hidden)]
+    pub fn through_local_socket(self, path: &Path) -> Self {
+        Self { local_socket: Some(path.into()), ..self }
     }
 
     /// Lets a backup answer all calls, so that no connection is opened.
@@ -109,6 +117,9 @@ impl TokioPlatform {
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, tonic::transport::Error> {
+        if let Some(path) = &self.local_socket {
+            return Endpoint::from_shared(format!("unix:{}", path.display()));
+        }
         let scheme = if self.inner.authority.is_some() { "https" } else { "http" };
         let endpoint = Endpoint::from_shared(format!("{scheme}://{address}"))?
             .connect_timeout(CONNECT_TIMEOUT)

@@ -93,6 +93,8 @@ pub struct StoreConfig {
     /// If true, makes this node the only member of each group. This is for when all other nodes are permanently lost;
     /// entries that only they had are lost too.
     pub recover: bool,
+    /// With `recover`: the time from which entries may be lost, in milliseconds since the Unix epoch.
+    pub lost_from_ms: u64,
     /// For tests only: lets a restarted leader stand for election at once. Normally it first waits for the other nodes
     /// to confirm that it was not started from an old copy of its data directory.
     pub danger_enable_leader_restore: bool,
@@ -120,6 +122,7 @@ impl Default for StoreConfig {
             disk_patience: Duration::from_secs(30),
             space: SpaceMarks::default(),
             recover: false,
+            lost_from_ms: 0,
             danger_enable_leader_restore: false,
         }
     }

@@ -19,10 +19,11 @@ use crate::types::{Entry, Member, Membership, Payload, Proposal, Vote, log_id};
 use crate::wal::GroupLog;
 
 /// Appends the entries that make this node the group's only member. Call it before Raft opens the log, with the same
-/// `at_ms` for all groups.
+/// times for all groups. The group is closed afterwards.
 pub(super) async fn append_sole_member_entries<E: Env>(
     log: &GroupLog<E>,
     identity: &Identity,
+    lost_from_ms: u64,
     at_ms: u64,
 ) -> io::Result<()> {
     let state = log.state();
@@ -32,7 +33,7 @@ pub(super) async fn append_sole_member_entries<E: Env>(
     let node = identity.node;
     let members = BTreeMap::from([(node, Member { directory: identity.directory })]);
     let alone = Membership::new(vec![BTreeSet::from([node])], members).map_err(io::Error::other)?;
-    let recovery = Recovery { node_id: node.0, history: at_ms, ..Recovery::default() };
+    let recovery = Recovery { node_id: node.0, history: at_ms, is_closed: true, lost_from_ms, ..Recovery::default() };
     let payloads = recovery_payloads(alone, recovery, at_ms);
     let entries = (last.index + 1..).zip(payloads);
     let entries = entries.map(|(index, payload)| to_wal_entry(Entry { log_id: log_id(term, node, index), payload }));

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use unibus_host::files::{self, FileError, Identity, Profile};
 use unibus_proto::id::{ClusterId, Handle};
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceKind, User};
 use unibus_raft_store::env::{Clock, Rng};
 
@@ -22,8 +22,8 @@ const PROFILES_MAX: usize = 1_000;
 /// The admin user of a `dev` cluster, and the `unibusctl` profile that signs in as that user.
 pub(super) struct Admin {
     pub handle: String,
-    /// SHA-256 of the admin's user key in the cluster.
-    pub key_fingerprint: [u8; 32],
+    /// The admin's user key in the cluster.
+    pub user_key: Bytes,
     /// True if this start has added the admin to the cluster.
     pub is_new: bool,
     /// The nodes' addresses for clients, as written in the profile.
@@ -72,7 +72,7 @@ pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) ->
     let is_default = profile_name == if current.trim().is_empty() { PROFILE_NAME } else { current.trim() };
     Ok(Admin {
         handle: handle.to_string(),
-        key_fingerprint: sha256(&user.user_key),
+        user_key: user.user_key,
         is_new,
         nodes,
         identity,

@@ -35,6 +35,7 @@ use crate::setup::plan::{self, ClusterFile, Host, Tuning};
 use child::Child;
 use first_steps::Unibusctl;
 use loopback::{LOOPBACK, Ports};
+use root::TrustCommands;
 
 /// Time within which all nodes must become ready after reading their data. It is generous, because a debug build on a
 /// busy machine is slow.
@@ -116,13 +117,14 @@ async fn set_up_and_supervise(
     let outside = wait_until_ready(async || poll_readiness(&mut all).await).await?;
     let inside: Vec<&Child> = children.iter().filter(|child| !outside.contains_key(child.name())).collect();
     let admin = admin::ensure_admin_and_profile(dir, &inside).await?;
-    root::ensure_root(unibusctl.path(), &admin, dir, &inside[0].socket()).await?;
+    let trust = TrustCommands { unibusctl: unibusctl.path(), admin: &admin, dir };
+    trust.prepare_cluster(&inside[0].socket()).await?;
     if let Some(commands) = commands {
         if let Some(note) = &admin.note {
             eprintln!("{note}");
         }
         print_non_members(&outside);
-        return script::serve_control_commands(children, &admin, commands).await;
+        return script::serve_control_commands(children, &trust, commands).await;
     }
 
     print_node_table(&inside, &admin, begun.elapsed());

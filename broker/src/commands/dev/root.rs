@@ -1,9 +1,9 @@
-//! The root of trust of a `dev` cluster. `unibusctl trust init` creates it, as it does for `install`.
+//! The root of trust of a `dev` cluster, and its opening after a restore. `unibusctl` does both, as it does for `install`.
 
 use std::env;
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 
 use tokio::process::Command;
 
@@ -11,76 +11,122 @@ use super::admin::Admin;
 use crate::commands::admin_add;
 use crate::commands::install::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 
-/// The only variables of unibus that `trust init` inherits. The others may name another cluster, user or root.
+/// The only variables of unibus that `unibusctl` inherits. The others may name another cluster, user or root.
 const INHERITED_VARIABLES: [&str; 2] = ["UNIBUS_KEY_STORE", "UNIBUS_PASSPHRASE_FILE"];
 
-/// Creates the cluster's root or finishes its creation, and has the root certify the admin if nobody has. `socket` is
-/// the local socket of a node.
-///
-/// Fails only for a new admin in a cluster without a root. Other failures are printed, because their remedies need the
-/// running cluster.
-pub(super) async fn ensure_root(unibusctl: &Path, admin: &Admin, dir: &Path, socket: &Path) -> Result<(), String> {
-    let file = dir.join(ROOT_FILE);
-    let is_unfinished = dir.join(ROOT_UNFINISHED_FILE).exists();
-    let Some(root) = admin_add::find_root(socket).await?.filter(|_| !is_unfinished) else {
-        match create_root(unibusctl, admin, &file).await {
-            Ok(()) if admin.is_new => {}
+/// Runs the `trust` commands of `unibusctl` for the cluster in one directory.
+pub(super) struct TrustCommands<'a> {
+    pub unibusctl: &'a Path,
+    pub admin: &'a Admin,
+    pub dir: &'a Path,
+}
+
+impl TrustCommands<'_> {
+    /// Opens the cluster if it is closed, and makes sure that its access log has a root and the admin. `socket` is
+    /// the local socket of a node.
+    ///
+    /// Fails only for a new admin in a cluster without a root. Other failures are printed, because their remedies need
+    /// the running cluster.
+    pub async fn prepare_cluster(&self, socket: &Path) -> Result<(), String> {
+        if !self.open_if_closed(socket).await? {
+            return Ok(());
+        }
+        if admin_add::find_root(socket).await?.is_none() || self.dir.join(ROOT_UNFINISHED_FILE).exists() {
+            return self.create_root().await;
+        }
+        // The log may not have begun yet, and that of a restored cluster may never have seen this admin.
+        if self.admin.note.is_none() && !admin_add::is_in_access_log(socket, &self.admin.user_key).await? {
+            self.sign_admin().await;
+        }
+        Ok(())
+    }
+
+    /// Opens the cluster of the node at `socket` after a restore or a recovery. Returns false if it stays closed.
+    pub async fn open_if_closed(&self, socket: &Path) -> Result<bool, String> {
+        if !admin_add::is_closed(socket).await? {
+            return Ok(true);
+        }
+        let mut command = if self.admin.identity.exists() { self.as_admin() } else { self.as_root_or_admin() };
+        command.args(["open", "--plan"]).arg(self.dir);
+        let output = capture(command).await?;
+        // Standard output may belong to a script.
+        eprint!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+
+        let is_closed = admin_add::is_closed(socket).await?;
+        if is_closed {
+            let dir = self.dir.display();
+            eprintln!("The cluster stays closed until an admin runs `unibusctl trust open --plan {dir}`.");
+        }
+        Ok(!is_closed)
+    }
+
+    async fn create_root(&self) -> Result<(), String> {
+        let file = self.dir.join(ROOT_FILE);
+        let mut command = self.as_admin();
+        command.args(["init", "--out"]).arg(&file);
+        match run_init(command).await {
+            Ok(()) if self.admin.is_new => {}
             Ok(()) => eprintln!("created the cluster's root of trust, in {}", file.display()),
-            Err(why) if admin.is_new => return Err(format!("create the root of trust: {why}")),
+            Err(why) if self.admin.is_new => return Err(format!("create the root of trust: {why}")),
             Err(why) => eprintln!(
                 "create the root of trust: {why}\nEncrypted rooms need an admin to finish that with `unibusctl trust init`."
             ),
         }
-        return Ok(());
-    };
-
-    // The root of a restored cluster may never have seen this admin.
-    if admin.note.is_none()
-        && !admin_add::is_certified(socket, &root, admin.key_fingerprint).await?
-        && let Err(why) = certify_admin(unibusctl, admin, &file).await
-    {
-        eprintln!(
-            "{0} is not certified: {why}\nEncrypted rooms need a certified admin to run `unibusctl trust init --user {0}`.",
-            admin.handle
-        );
+        Ok(())
     }
-    Ok(())
-}
 
-async fn create_root(unibusctl: &Path, admin: &Admin, file: &Path) -> Result<(), String> {
-    let mut command = build_trust_init(unibusctl);
-    command.args(["--profile", &admin.profile_name, "--out"]).arg(file);
-    run(command).await
-}
-
-/// Certifies the admin with the root's credential bundle in `file`.
-async fn certify_admin(unibusctl: &Path, admin: &Admin, file: &Path) -> Result<(), String> {
-    if !file.exists() {
-        return Err(format!("the root's file {} does not exist", file.display()));
+    async fn sign_admin(&self) {
+        let handle = &self.admin.handle;
+        let mut command = self.as_root_or_admin();
+        command.arg("init");
+        if let Err(why) = run_init(command).await {
+            eprintln!(
+                "the access log lacks {handle}: {why}\nEncrypted rooms need the root or another admin to run `unibusctl \
+                 trust init`."
+            );
+        }
     }
-    let mut command = build_trust_init(unibusctl);
-    command.args(["--user", &admin.handle]).env("UNIBUS_CREDENTIALS_FILE", file);
-    // The bundle has the addresses and the authority from before a restore.
-    command.env("UNIBUS_NODES", admin.nodes.join(",")).env("UNIBUS_CA_FILE", &admin.ca);
-    run(command).await
-}
 
-fn build_trust_init(unibusctl: &Path) -> Command {
-    let mut command = Command::new(unibusctl);
-    command.args(["trust", "init", "--yes"]).stdin(Stdio::null()).kill_on_drop(true);
-    for (name, _) in env::vars_os().filter(|(name, _)| !is_inherited(name)) {
-        command.env_remove(name);
+    fn as_admin(&self) -> Command {
+        let mut command = self.build_command();
+        command.env("UNIBUS_PROFILE", &self.admin.profile_name);
+        command
     }
-    command
+
+    /// Returns a command that signs in as the root, or as the admin if the directory lacks the root's bundle.
+    fn as_root_or_admin(&self) -> Command {
+        let file = self.dir.join(ROOT_FILE);
+        if !file.exists() {
+            return self.as_admin();
+        }
+        let mut command = self.build_command();
+        command.env("UNIBUS_CREDENTIALS_FILE", file);
+        // The bundle has the addresses and the authority from before a restore.
+        command.env("UNIBUS_NODES", self.admin.nodes.join(",")).env("UNIBUS_CA_FILE", &self.admin.ca);
+        command
+    }
+
+    fn build_command(&self) -> Command {
+        let mut command = Command::new(self.unibusctl);
+        command.args(["--yes", "trust"]).stdin(Stdio::null()).kill_on_drop(true);
+        for (name, _) in env::vars_os().filter(|(name, _)| !is_inherited(name)) {
+            command.env_remove(name);
+        }
+        command
+    }
 }
 
 fn is_inherited(variable: &OsStr) -> bool {
     variable.to_str().is_none_or(|name| !name.starts_with("UNIBUS_") || INHERITED_VARIABLES.contains(&name))
 }
 
-/// Runs `command` quietly. The error has its messages.
-async fn run(mut command: Command) -> Result<(), String> {
-    let output = command.output().await.map_err(|error| format!("run unibusctl: {error}"))?;
+async fn capture(mut command: Command) -> Result<Output, String> {
+    command.output().await.map_err(|error| format!("run unibusctl: {error}"))
+}
+
+/// Runs `trust init` quietly. The error has its messages.
+async fn run_init(command: Command) -> Result<(), String> {
+    let output = capture(command).await?;
     if output.status.success() {
         return Ok(());
     }

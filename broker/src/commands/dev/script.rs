@@ -9,6 +9,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use super::admin::Admin;
 use super::child::{self, Child};
+use super::root::TrustCommands;
 
 /// Sends each line of standard input to `commands`, and returns when the input ends.
 pub(super) async fn read_commands(commands: UnboundedSender<String>) {
@@ -22,10 +23,10 @@ pub(super) async fn read_commands(commands: UnboundedSender<String>) {
 /// line. Returns only on a failure.
 pub(super) async fn serve_control_commands(
     children: &mut [Child],
-    admin: &Admin,
+    trust: &TrustCommands<'_>,
     mut commands: UnboundedReceiver<String>,
 ) -> Result<(), String> {
-    let mut answer = describe_cluster(children, admin);
+    let mut answer = describe_cluster(children, trust.admin);
     loop {
         writeln!(std::io::stdout(), "{answer}").map_err(|error| format!("write to standard output: {error}"))?;
 
@@ -34,8 +35,8 @@ pub(super) async fn serve_control_commands(
             failure = child::supervise_nodes(children) => return failure,
             Some(command) = commands.recv() => command,
         };
-        answer = match execute_control_command(&command, children).await {
-            Ok(()) => describe_cluster(children, admin),
+        answer = match execute_control_command(&command, children, trust).await {
+            Ok(()) => describe_cluster(children, trust.admin),
             Err(why) => json!({ "error": why }),
         };
     }
@@ -61,7 +62,11 @@ fn describe_cluster(children: &[Child], admin: &Admin) -> Value {
     })
 }
 
-async fn execute_control_command(command: &str, children: &mut [Child]) -> Result<(), String> {
+async fn execute_control_command(
+    command: &str,
+    children: &mut [Child],
+    trust: &TrustCommands<'_>,
+) -> Result<(), String> {
     let words: Vec<&str> = command.split_whitespace().collect();
     match words.as_slice() {
         ["stop", names @ ..] => child::stop_nodes(select_nodes(children, names)?).await,
@@ -70,7 +75,7 @@ async fn execute_control_command(command: &str, children: &mut [Child]) -> Resul
                 child.kill().await;
             }
         }
-        ["start", names @ ..] => start_nodes(select_nodes(children, names)?).await?,
+        ["start", names @ ..] => start_nodes(select_nodes(children, names)?, trust).await?,
         _ => return Err(format!("found the command {command:?}, expected stop, kill or start, as in \"stop n1\"")),
     }
     Ok(())
@@ -86,12 +91,16 @@ fn select_nodes<'a>(children: &'a mut [Child], names: &[&str]) -> Result<Vec<&'a
 }
 
 /// Starts the given nodes and waits until they are ready. All are started first, because a node becomes ready only with
-/// a quorum.
-async fn start_nodes(mut children: Vec<&mut Child>) -> Result<(), String> {
+/// a quorum. Their folders may have been restored meanwhile, so a closed cluster is opened.
+async fn start_nodes(mut children: Vec<&mut Child>, trust: &TrustCommands<'_>) -> Result<(), String> {
     for child in &mut children {
         if child.try_exit_status().is_some() {
             child.restart().map_err(|error| format!("start {}: {error}", child.name()))?;
         }
     }
-    super::wait_until_ready(async || super::poll_readiness(&mut children).await).await.map(drop)
+    let outside = super::wait_until_ready(async || super::poll_readiness(&mut children).await).await?;
+    match children.iter().find(|child| !outside.contains_key(child.name())) {
+        Some(member) => trust.open_if_closed(&member.socket()).await.map(drop),
+        None => Ok(()),
+    }
 }

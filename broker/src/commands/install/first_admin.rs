@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use jiff::{SignedDuration, Timestamp};
 use unibus_host::files::{self, Identity, PUBLIC_MODE, Profile, PublicCard, rewrite};
-use unibus_host::input::address;
 use unibus_proto::id::Handle;
 use unibus_proto::v1::DeviceKind;
 use unibus_raft_store::env::{Clock, Rng};
 
+use super::list_client_addresses;
 use crate::commands::args::Install;
 use crate::commands::ctl::{self, Ctl};
 use crate::commands::plan::print_firewall_ports;
@@ -19,7 +19,7 @@ use crate::setup::plan::{self, HostList, Ledger, Tuning};
 
 /// Name of the root's credential bundle in the plan.
 pub(in crate::commands) const ROOT_FILE: &str = "recovery.credentials";
-/// Name of the file that `unibusctl trust init` keeps beside [`ROOT_FILE`] until it has certified the cluster's users.
+/// Name of the file that `unibusctl trust init` keeps beside [`ROOT_FILE`] until the access log has the cluster's users.
 pub(in crate::commands) const ROOT_UNFINISHED_FILE: &str = "recovery.credentials.unfinished";
 /// Name of a file that a plan has from its creation by `install` until the first installation is complete. It holds the
 /// first admin's handle. No other plan lets blank nodes form a cluster, because that would hide the loss of all disks.
@@ -66,11 +66,9 @@ pub(super) fn prepare(args: &Install, list: &HostList, ledger: Option<&Ledger>) 
     if ledger.is_none() {
         create_plan(list, &handle, out)?;
     }
-    let plan = Ledger::load(out).and_then(|ledger| ledger.plan(out)).map_err(|error| error.to_string())?;
-    let nodes = plan.nodes.into_iter().map(|node| node.client_address);
-    let aliases = list.aliases.iter().map(|alias| address::join(alias, list.cluster.node[0].client_port));
+    let nodes = list_client_addresses(list, out)?;
     let ca = copy_authority(&identity, out)?;
-    Profile::new(identity, ca, nodes.chain(aliases).collect()).save(&profile).map_err(|error| error.to_string())?;
+    Profile::new(identity, ca, nodes).save(&profile).map_err(|error| error.to_string())?;
     Ok(card)
 }
 

@@ -6,12 +6,13 @@
 //!
 //! - `changes` compares the list with the plan and the cluster, and updates the plan;
 //! - `hosts` is the part that needs ssh;
-//! - `first_admin` has the steps of a new cluster.
+//! - `first_admin` has the steps of a new cluster, and `restored` those after a restore or a recovery.
 #![allow(clippy::disallowed_methods)] // A tool for operators: files and time.
 
 mod changes;
 mod first_admin;
 mod hosts;
+mod restored;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -19,12 +20,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use unibus_host::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
+use unibus_host::input::address;
+use unibus_proto::reason::Reason;
 
 use self::changes::Changes;
 pub(super) use self::first_admin::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 use self::hosts::Hosts;
 use super::args::Install;
-use super::ctl::{ClusterView, Ctl};
+use super::ctl::{ClusterView, Completion, Ctl};
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
 use crate::setup::bundle::Bundle;
@@ -55,8 +58,10 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     };
 
     let admin = is_first.then(|| first_admin::prepare(args, &list, ledger.as_ref())).transpose()?;
+    restored::add_missing_profile(&list, out)?;
     let ctl = Ctl::for_plan(out)?;
-    let view = if is_first { None } else { ctl.follow_cluster()? };
+    let mut opening = Completion::Whole;
+    let view = if is_first { None } else { ctl.follow_view(open_and_view(&ctl, args, &mut opening)?)? };
     // The plan may only now have learnt that the node on a host was removed.
     hosts.check_again(out)?;
     let changes = Changes::find(&list, view.as_ref(), out)?;
@@ -73,7 +78,7 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     if view.is_none() {
         hosts.restart_unready_nodes()?;
     }
-    let view = wait_for_cluster(&ctl)?;
+    let view = wait_for_cluster(&ctl, args, &mut opening)?;
     hosts.withdraw_permission_to_form()?;
 
     // Only the cluster knows which moves it has yet to record, as after an interrupted run.
@@ -100,19 +105,46 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     if is_first {
         first_admin::finish(&ctl, out)?;
     } else if view.lacks_root || out.join(ROOT_UNFINISHED_FILE).exists() {
-        create_missing_root(&ctl, args)?;
+        complete_access_log(&ctl, args)?;
     }
     println!("{} of {} nodes are ready", editions.len(), list.cluster.node.len());
-    Ok(())
+    match opening {
+        Completion::Whole => Ok(()),
+        Completion::Partial => {
+            Err("the cluster is open, but the steps that `trust open` has named above remain".into())
+        }
+    }
 }
 
-/// Creates the root of a cluster that is already in use. That certifies its users, so `trust init` asks its questions.
-fn create_missing_root(ctl: &Ctl, args: &Install) -> Result<(), String> {
-    eprintln!("creating the root of trust with `unibusctl trust init`");
+/// Asks the cluster for its nodes, and first opens it if it is closed. The outer error says why it stays closed, and the
+/// inner one why it does not answer.
+fn open_and_view(ctl: &Ctl, args: &Install, opening: &mut Completion) -> Result<Result<ClusterView, String>, String> {
+    match ctl.view() {
+        Err(why) if Reason::Closed.is_in(&why) => *opening = restored::open(ctl, args)?,
+        answer => return Ok(answer),
+    }
+    Ok(ctl.view())
+}
+
+/// Returns the addresses at which clients reach the cluster of the plan in `out`.
+fn list_client_addresses(list: &HostList, out: &Path) -> Result<Vec<String>, String> {
+    let plan = Ledger::load(out).and_then(|ledger| ledger.plan(out)).map_err(|error| error.to_string())?;
+    let nodes = plan.nodes.into_iter().map(|node| node.client_address);
+    let aliases = list.aliases.iter().map(|alias| address::join(alias, list.cluster.node[0].client_port));
+    Ok(nodes.chain(aliases).collect())
+}
+
+/// Begins the access log of a cluster that is already in use, with a new root if it has none, or adds the users that the
+/// log lacks. That vouches for those users, so `trust init` asks its questions.
+fn complete_access_log(ctl: &Ctl, args: &Install) -> Result<(), String> {
+    eprintln!("completing the root of trust with `unibusctl trust init`");
     let file = args.out.join(ROOT_FILE);
-    let yes: &[&str] = if args.yes { &["--yes"] } else { &[] };
-    let created = ctl.run_in_terminal(&[&["trust", "init", "--out", &file.to_string_lossy()], yes].concat());
-    created.map_err(|why| format!("the nodes are ready, but their root of trust is not: {why}"))
+    let why = match ctl.run_in_terminal(&["trust", "init", "--out", &file.to_string_lossy()], args.yes) {
+        Ok(Completion::Whole) => return Ok(()),
+        Ok(Completion::Partial) => "the steps above remain".into(),
+        Err(why) => why,
+    };
+    Err(format!("the nodes are ready, but their root of trust is not: {why}"))
 }
 
 /// Writes the plan's current bundles, and returns their editions. Returns `None` if the operator must now deploy one.
@@ -157,16 +189,17 @@ fn update_trusted_authorities(ctl: &Ctl, out: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Waits until the cluster answers. Fails at once if it refuses the admin, as after a restore that has lost her key.
-fn wait_for_cluster(ctl: &Ctl) -> Result<ClusterView, String> {
-    let answer = wait("the cluster", || match ctl.view() {
-        Ok(view) => Ok(Ok(view)),
-        Err(why) => ctl.find_refusal().map(Err).ok_or(why),
-    })?;
-    answer.map_err(|why| {
+/// Waits until the cluster answers, and opens it if it is closed. Fails at once if it stays closed or refuses the admin.
+fn wait_for_cluster(ctl: &Ctl, args: &Install, opening: &mut Completion) -> Result<ClusterView, String> {
+    let describe_refusal = |why: String| {
         let profile = &ctl.profile_name;
         format!("the nodes run, but refuse the profile {profile}: {why}; once that is mended, run this command again")
-    })
+    };
+    wait("the cluster", || match open_and_view(ctl, args, opening) {
+        Ok(Ok(view)) => Ok(Ok(view)),
+        Ok(Err(why)) => ctl.find_refusal().map(describe_refusal).map(Err).ok_or(why),
+        Err(stays_closed) => Ok(Err(stays_closed)),
+    })?
 }
 
 /// Waits until each node in `editions` is ready, and runs from that edition. With `is_whole`, the cluster must also

@@ -1,10 +1,8 @@
 //! Arguments and help pages of `status` and `cert`.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::base::parse;
-use crate::base::time::{self, Moment};
 
 /// Shows the health of the cluster and its nodes, and what needs attention
 ///
@@ -56,33 +54,4 @@ pub enum CertCommand {
         after_help = "Next: unibus-node plan --renew certificates, and then unibus-node install cluster.toml"
     )]
     Status,
-    #[allow(missing_docs)]
-    SignRestore(CertSignRestoreArgs),
-}
-
-/// Signs a notice that the cluster was restored or recovered, so that devices accept its encrypted rooms again
-///
-/// A restore or recovery can undo recent changes to member lists and device lists. A device refuses a list that is
-/// older than one it has seen, unless the cluster's certificate authority has signed a notice that those changes were
-/// lost. `unibus-node restore` signs this notice itself. Run this command after `unibus-node recover`, or if the old
-/// cluster was still in use after `unibus-node restore` had run.
-///
-/// Run the command on the machine that has the folder written by `unibus-node plan`. The notice covers the changes from
-/// --since until now, and replaces any earlier notice for the same restore.
-#[derive(Debug, clap::Args)]
-#[command(
-    before_help = "Examples:
-  unibusctl cert sign-restore --plan plan/ --since 2h
-  unibusctl cert sign-restore --since 'yesterday 14:00'",
-    after_help = "Next: unibusctl audit tail"
-)]
-pub struct CertSignRestoreArgs {
-    /// Start of the period whose changes may have been lost, in the formats of `sub --since`. After a recovery, give
-    /// the time at which the surviving node lost contact with the others. After a restore, give the time at which the
-    /// backup began
-    #[arg(long, value_name = "DURATION|TIME", value_parser = time::moment)]
-    pub since: Moment,
-    /// The folder created by `unibus-node plan` when the cluster was set up, which holds the certificate authorities
-    #[arg(long, value_name = "DIR", default_value = "plan")]
-    pub plan: PathBuf,
 }

@@ -62,7 +62,7 @@ pub use blob::BlobCommand;
 pub use catalogue::{catalogue, is_catalogue_requested};
 pub use chat::ChatArgs;
 pub use check::{CheckArgs, CheckCommand};
-pub use cluster::{CertCommand, CertSignRestoreArgs, StatusArgs};
+pub use cluster::{CertCommand, StatusArgs};
 pub use console::ConsoleArgs;
 pub use consumer::{ConsumeArgs, ConsumerArgs, ConsumerCommand, ConsumerPutArgs, DeadLetterCommand};
 pub use device::{DeviceArgs, DeviceCommand, DeviceDetailsArgs, IdentityCommand, IdentityNewArgs};
@@ -90,7 +90,7 @@ pub use service::{ServiceCommand, ServiceNewArgs, ServiceRefreshArgs, ServiceRot
 pub use subscribe::{ExplainArgs, SubArgs};
 pub use tools::{CompletionsArgs, ManArgs, ProfileAddArgs, ProfileCommand};
 pub use top::{SupportBundleArgs, TopArgs};
-pub use trust::{TrustCommand, TrustInitArgs, TrustRoomArgs, TrustRootArgs, TrustShowArgs};
+pub use trust::{TrustCommand, TrustInitArgs, TrustOpenArgs, TrustRoomArgs, TrustRootArgs, TrustShowArgs};
 
 use crate::base::exit::EXIT_CODES;
 pub use crate::session::Global;

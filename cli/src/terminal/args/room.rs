@@ -145,7 +145,7 @@ pub enum RoomCommand {
     ///
     /// Restoring the cluster from a backup undoes any changes to a room's members that were made after the backup. A
     /// device that saw those changes accepts the older member list automatically if a signed notice confirms the
-    /// restore (see `cert sign-restore`). Otherwise the device refuses to use the room, because it cannot tell the
+    /// restore (see `trust open`). Otherwise the device refuses to use the room, because it cannot tell the
     /// restore from an attack in which a malicious node brings back a removed member.
     ///
     /// Before you run this command, ask an admin to confirm that the cluster really was restored from a backup, and

@@ -13,6 +13,8 @@ pub enum TrustCommand {
     #[allow(missing_docs)]
     Init(TrustInitArgs),
     #[allow(missing_docs)]
+    Open(TrustOpenArgs),
+    #[allow(missing_docs)]
     Root(TrustRootArgs),
     #[allow(missing_docs)]
     Room(TrustRoomArgs),
@@ -20,11 +22,11 @@ pub enum TrustCommand {
     Show(TrustShowArgs),
 }
 
-/// Creates the cluster's root of trust, and certifies the users who lack a certificate (admins only)
+/// Creates the cluster's root of trust, and begins or completes its access log (admins only)
 ///
 /// The root of trust is the key of a new admin user named `recovery`. The command writes that user's credential bundle,
-/// which you must keep offline. Clients use the root to verify other users' keys, and who created each room. Without a
-/// root, they use no encrypted or signed room.
+/// which you must keep offline. The root begins the access log, which is the signed list of all users and their rights.
+/// Clients verify keys and rooms against that log. Without it, they use no encrypted or signed room.
 ///
 /// `recovery` also becomes the spare admin: a second admin of every new room that is neither private nor
 /// forward-secret. Anybody who has its bundle can read those rooms, including their backups. To turn this off, pass
@@ -32,18 +34,16 @@ pub enum TrustCommand {
 ///
 /// In a cluster without a root, the command lists the existing users and rooms, and asks once. It then certifies them,
 /// and adds the spare admin to the rooms that you administer. --yes agrees, and therefore trusts what the nodes report.
-/// Other devices and services need no step. Any certified admin can repeat the command later, without the root's bundle.
-/// It then asks only about what lacks a certificate. The exit code is 3 if further steps are needed.
+/// Other devices and services need no step. In a cluster whose root is from 0.4.0 or older, the command begins the log
+/// from that root's certificates.
 ///
-/// The command also signs the end of each key, device or right that a user has lost, if the command that took it away
-/// could not. It first lists the users and rooms that depend on that key, and asks whether to certify them again. A
-/// thief may have added them, so --yes confirms that only for a user whom --user names.
+/// Any admin whom the log names can repeat the command later, without the root's bundle. It then asks only about the
+/// users whom the log lacks, such as one from `unibus-node admin add`. The exit code is 3 if further steps are needed.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
   unibusctl trust init
   unibusctl trust init --no-spare-admin --out /media/stick/recovery.credentials
-  unibusctl trust init --user bob
   unibusctl trust init --replace",
     after_help = "Next: unibusctl user invite HANDLE"
 )]
@@ -52,7 +52,7 @@ pub struct TrustInitArgs {
     #[arg(long)]
     pub no_spare_admin: bool,
     /// Replace a lost or leaked root: create a new root, revoke the old one, and remove the old one from your rooms.
-    /// You must then give the new root to all people and services
+    /// Users and rooms stay valid. Give the new root to all people and services
     #[arg(long)]
     pub replace: bool,
     /// Output file for the root's credential bundle; by default recovery.credentials, or new-recovery.credentials with
@@ -60,9 +60,37 @@ pub struct TrustInitArgs {
     /// exist
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Certify only this user, end only this user's lost keys, and leave other rooms as they are. Repeat the option for more users
-    #[arg(long = "user", value_name = "HANDLE")]
-    pub users: Vec<Handle>,
+}
+
+/// Opens a restored or recovered cluster, which serves nobody until then
+///
+/// The command first collects the changes of access that the cluster has lost, from this machine's journal and from the
+/// devices that are trying to sign in. It lists those changes and the users who will have access, and asks once. It then
+/// replays the changes, ends all open invitations, and opens the cluster. `unibus-node install` runs this command.
+///
+/// Run it on the machine on which you administer the cluster, because only that machine's journal brings back new users
+/// and rights. The command is safe to repeat. The exit code is 3 if it names steps that remain.
+#[derive(Debug, clap::Args)]
+#[command(
+    before_help = "Examples:
+  unibusctl trust open --plan plan/
+  unibusctl trust open --without mallory
+  sudo unibusctl trust open --socket /var/lib/unibus/admin.sock",
+    after_help = "Next: unibusctl status"
+)]
+pub struct TrustOpenArgs {
+    /// The cluster's plan. Its certificate authority signs the opening, and its root, if it has one, repeats the changes
+    /// that you may not make
+    #[arg(long, value_name = "DIR", default_value = "plan")]
+    pub plan: PathBuf,
+    /// Open the cluster through a node's local socket, because the plan is lost. Nothing then signs that changes were
+    /// lost, so a device that has seen one needs `room accept-restore` or `trust root FINGERPRINT`
+    #[arg(long, value_name = "PATH")]
+    pub socket: Option<PathBuf>,
+    /// Ignore the losses of access that this user has signed and only other devices know, as after the theft of an
+    /// admin's key. Repeat the option for more users
+    #[arg(long, value_name = "HANDLE")]
+    pub without: Vec<Handle>,
 }
 
 /// Prints the root of trust that you use or, with a fingerprint, saves that root beside your identity file
@@ -71,6 +99,9 @@ pub struct TrustInitArgs {
 /// was replaced. Get it from an admin, never from a node. If the root is a spare admin, the command offers to add it to the
 /// rooms that you administer; --yes accepts the offer. The spare admin can then read those rooms, including their
 /// earlier messages.
+///
+/// If the cluster contradicts the access log that this device has seen, as after a rollback of all disks, the command with
+/// a fingerprint makes the device follow the cluster's log.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
@@ -90,7 +121,7 @@ pub struct TrustRootArgs {
 ///
 /// With a room, the command lists every device, keeper, root and invitation for which a new message or value is encrypted,
 /// your own key backup, and the members who are given no keys. With --user, it lists that user's memberships, the members
-/// and roles that the user has given, schedules, invitations and certificates, and says which of them belong to a key
+/// and roles that the user has given, schedules, invitations and added users, and says which of them belong to a key
 /// that has ended. Without either, it lists your own.
 ///
 /// Your device computes both answers from signed data, so a node can neither add a reader nor hide one. The list for a user
@@ -111,8 +142,8 @@ pub struct TrustShowArgs {
 /// Certifies rooms, so that services and agents accept them no matter who created them (admins only)
 ///
 /// Use this command if a room's creator was revoked or has a new key. The command shows each room's creator, the
-/// creator's key and, if you may see them, the room's members. It then asks for confirmation. Each certificate covers
-/// only one room, and is valid until the root of trust is replaced. Services accept the room without being redeployed,
+/// creator's key and, if you may see them, the room's members. It then asks for confirmation. A later room under the
+/// same subject is not covered. Services accept the room without being redeployed,
 /// also in place of an earlier room of that name which their bundles pin.
 #[derive(Debug, clap::Args)]
 #[command(

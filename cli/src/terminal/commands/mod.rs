@@ -68,7 +68,7 @@ pub async fn run(cli: &Cli, out: Output) -> Result<u8> {
         Command::Apply(args) => return org::apply(args, global, out).await,
         Command::Backup(command) => return backup::run(command, global, out).await,
         Command::Group(command) => group::run(command, global, out).await?,
-        Command::Cert(command) => return cert::run(command, global, out).await,
+        Command::Cert(args::CertCommand::Status) => return cert::status(global, out).await,
         Command::Config(command) => config::run(command, global, out).await?,
         Command::Bench(command) => bench::run(command, global, out).await?,
         Command::Profile(command) => profile::run(command, global, out)?,

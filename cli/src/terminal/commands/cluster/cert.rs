@@ -1,4 +1,4 @@
-//! The `cert` commands, which show the nodes' TLS certificates.
+//! The command `cert status`, which shows the nodes' TLS certificates.
 
 use serde_json::{Value, json};
 use unibus_proto::v1::{NodeCertificate, NodeStatus};
@@ -8,17 +8,14 @@ use crate::base::output::{Output, hex};
 use crate::base::time::rfc3339;
 use crate::operations::cluster::status::days_left;
 use crate::session::{During, Session};
-use crate::terminal::args::{CertCommand, Global};
+use crate::terminal::args::Global;
 
 /// `cert status` asks for a renewal once a certificate has fewer days left than this. That leaves time to notice a
 /// forgotten renewal.
 const RENEWAL_DAYS: u64 = 21;
 
-/// Runs a `cert` command, and returns the exit code.
-pub async fn run(command: &CertCommand, global: &Global, out: Output) -> Result<u8> {
-    if let CertCommand::SignRestore(args) = command {
-        return super::restore_notice::sign_restore_notice(args, global, out).await.map(|()| Exit::Done.number());
-    }
+/// Runs `cert status`, and returns the exit code.
+pub async fn status(global: &Global, out: Output) -> Result<u8> {
     let nodes = Session::open(global, out)?.client.status(None).await.during("cert status")?.nodes;
     let all = nodes.iter().flat_map(|node| node.certificates.iter().map(move |certificate| (node, certificate)));
     let soon = all.clone().any(|(_, certificate)| days_left(certificate) < RENEWAL_DAYS);

@@ -2,9 +2,14 @@
 
 use std::path::Path;
 
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::pem::PemObject as _;
 use serde::Deserialize;
+use unibus_host::files::warn_if_exposed;
 use unibus_host::input::text;
+use unibus_proto::restore;
 use unibus_proto::v1::Spare;
+use zeroize::Zeroizing;
 
 use crate::base::exit::{Failure, Result};
 
@@ -24,6 +29,35 @@ pub fn require_plan_folder(plan: &Path) -> Result<()> {
     .remedy(
         "run this command in the directory where you ran `unibus-node plan`, or give the plan folder with --plan DIR",
     ))
+}
+
+/// Reads the private keys of all the plan's client certificate authorities, as PKCS #8 in DER. Each is a P-256 key.
+pub fn read_client_authority_keys(plan: &Path) -> Result<Vec<Zeroizing<Vec<u8>>>> {
+    require_plan_folder(plan)?;
+    let ca = plan.join("ca");
+    let unreadable = |path: &Path, why: &dyn std::fmt::Display| {
+        Failure::local(format!("read {}: {why}", path.display()))
+            .remedy("give the cluster's newest plan with --plan DIR, and run this command as its owner")
+    };
+    let mut keys = Vec::new();
+    for entry in std::fs::read_dir(&ca).map_err(|error| unreadable(&ca, &error))? {
+        let entry = entry.map_err(|error| unreadable(&ca, &error))?;
+        if !entry.file_name().to_str().is_some_and(|name| name.starts_with("client-ca.") && name.ends_with(".key")) {
+            continue;
+        }
+        let path = entry.path();
+        warn_if_exposed(&path);
+        let read = Zeroizing::new(std::fs::read(&path).map_err(|error| unreadable(&path, &error))?);
+        let pem = text::decode(&read).map_err(|error| unreadable(&path, &error))?;
+        let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
+        let key = key.map(|key| Zeroizing::new(key.secret_pkcs8_der().to_vec()));
+        let key = key.filter(|key| restore::sign(key, b"").is_some());
+        keys.push(key.ok_or_else(|| unreadable(&path, &"expected a P-256 key in PEM"))?);
+    }
+    if keys.is_empty() {
+        return Err(unreadable(&ca, &"found no client-ca.key"));
+    }
+    Ok(keys)
 }
 
 /// A node's id and name, as recorded in the folder that `unibus-node plan` has written.

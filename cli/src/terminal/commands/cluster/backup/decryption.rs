@@ -10,7 +10,7 @@ use unibus_client::state::{Entry, StateKind};
 use unibus_client::{Client, Error, ErrorCode, Reader, Received, Unibus};
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{ListKeyringsRequest, RoomMember, RoomRef, RosterEntry, RosterEvent, SealedBody, room_ref};
+use unibus_proto::v1::{ListKeyringsRequest, RoomMember, RoomRef, RosterEvent, SealedBody, room_ref};
 
 use super::offline::{BackupContents, serve};
 use crate::base::exit::Result;
@@ -31,8 +31,6 @@ pub struct VerifiedRoom {
     live: Unibus,
     /// True if the running cluster still has the room.
     is_live: bool,
-    /// The events of the roster in the backup, oldest first.
-    pub roster: Vec<RosterEntry>,
     /// The members at the time of the backup.
     pub members: Vec<RoomMember>,
     /// True if the room admitted guests at the time of the backup.
@@ -72,7 +70,7 @@ impl VerifiedRoom {
         }
         // This also verifies the events from which `takes_guests` comes.
         let members = Box::pin(saved.keys().members_after(&creation)).await.during(STEP)?;
-        Ok(Self { subject: subject.clone(), saved, live, is_live, roster, members, takes_guests })
+        Ok(Self { subject: subject.clone(), saved, live, is_live, members, takes_guests })
     }
 
     /// Returns the room's keys, locks and schedules, including those whose values this device cannot decrypt.

@@ -121,8 +121,7 @@ impl<'a> Plan<'a> {
 
         let roster = verified.as_ref().map_or(&saved.members, |verified| &verified.members);
         let spare_admin = client.spare_admin().await?.map(|user| user.to_string());
-        let events = verified.as_ref().map(|verified| &verified.roster[..]);
-        let members = Box::pin(Members::check(client, &saved, roster, events)).await?;
+        let members = Box::pin(Members::check(client, &saved, roster)).await?;
         let replay =
             RosterReplay::new(&saved, &members, spare_admin.as_deref(), with_members, is_comeback, survey.first);
         if with_members {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use unibus_client::Client;
+use unibus_client::{Client, Error};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
@@ -38,19 +38,22 @@ pub struct Members {
 
 impl Members {
     /// Compares the members in `roster` with the cluster's current users, and with the original room's later changes
-    /// as the nodes or this device know them. `entries` is the backup's roster if the room is encrypted or signed.
-    pub async fn check(
-        client: &Client,
-        saved: &SavedRoom,
-        roster: &[RoomMember],
-        entries: Option<&[RosterEntry]>,
-    ) -> Result<Self> {
+    /// as the nodes, this machine's journal or this device's pins know them.
+    pub async fn check(client: &Client, saved: &SavedRoom, roster: &[RoomMember]) -> Result<Self> {
         let sealer = sealer(client.clone())?;
         let later = fetch_later_entries(client, saved).await?;
         let mut later_roles = last_roles(&later);
-        if let Some(entries) = entries {
-            let removed = sealer.removed_members(saved.id, [entries, &later[..]].concat()).await.during(LATER_STEP)?;
-            later_roles.extend(removed.iter().map(|user| (user.to_string(), RoomRole::Unspecified)));
+        let entries = [&saved.roster_entries[..], &later[..]].concat();
+        let in_journal = client.journal_losses(saved.id, &entries).await;
+        let mut losses: Vec<_> = in_journal.into_iter().map(|(user, role)| (user.to_string(), role)).collect();
+        if saved.row.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
+            let removed = sealer.removed_members(saved.id, entries).await.during(LATER_STEP)?;
+            losses.extend(removed.into_iter().map(|user| (user.to_string(), RoomRole::Unspecified)));
+        }
+        losses.extend(fetch_current_roles(client, saved).await?);
+        let recorded = saved.members.iter().map(|member| (member.user.clone(), member.role()));
+        for (user, role) in losses.into_iter().chain(recorded) {
+            later_roles.entry(user).and_modify(|known| *known = role.min(*known)).or_insert(role);
         }
 
         let has_root = client.find_root().await.during("look up the root")?.is_some();
@@ -105,11 +108,7 @@ async fn fetch_later_entries(client: &Client, saved: &SavedRoom) -> Result<Vec<R
     let mut entries = Vec::new();
     loop {
         let page = match client.roster(saved.id, saved.row.roster_height + 1 + entries.len() as u64).await {
-            Err(error)
-                if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden) =>
-            {
-                Vec::new()
-            }
+            Err(error) if is_out_of_reach(&error) => Vec::new(),
             page => page.during(LATER_STEP)?,
         };
         if page.is_empty() {
@@ -117,6 +116,26 @@ async fn fetch_later_entries(client: &Client, saved: &SavedRoom) -> Result<Vec<R
         }
         entries.extend(page);
     }
+}
+
+/// Fetches the roles that the backup's members have in the original room now. Unlike the roster's events, they include the
+/// losses that the opening of a restored cluster has replayed.
+async fn fetch_current_roles(client: &Client, saved: &SavedRoom) -> Result<Vec<(String, RoomRole)>> {
+    let fetched = async { Ok((client.room(saved.id).await?, client.members(saved.id).await?)) };
+    let (room, current) = match fetched.await {
+        Err(error) if is_out_of_reach(&error) => return Ok(Vec::new()),
+        fetched => fetched.during(LATER_STEP)?,
+    };
+    // A room from an earlier backup has yet to add some of these members.
+    if room.roster_height < saved.row.roster_height {
+        return Ok(Vec::new());
+    }
+    let role_of = |user: &str| current.iter().find(|it| it.user == user).map(RoomMember::role).unwrap_or_default();
+    Ok(saved.members.iter().map(|member| (member.user.clone(), role_of(&member.user))).collect())
+}
+
+fn is_out_of_reach(error: &Error) -> bool {
+    matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden)
 }
 
 /// Returns the last role of each user whose membership `entries` change; a removed member has none. The events are not

@@ -13,7 +13,7 @@ use unibus_client::Received;
 use unibus_host::backup::{BackupDir, BackupError, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::{Key, ordinal, range_of_room};
-use unibus_machine::{Machine, MemoryRows, RememberedId, id_window_ms};
+use unibus_machine::{Machine, MemoryRows, RememberedId, effective_role, id_window_ms};
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
@@ -26,7 +26,8 @@ use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    BackupRecord, Delivery, Keyring, RoomMember, RosterEvent, SavedConsumer, StateEntry, StoredMessage, delivery::Entry,
+    BackupRecord, Delivery, Keyring, RoomMember, RosterEntry, RosterEvent, SavedConsumer, StateEntry, StoredMessage,
+    delivery::Entry,
 };
 
 use super::PROGRESS_INTERVAL;
@@ -46,7 +47,8 @@ pub struct SavedRoom {
     pub id: RoomId,
     /// The room's stored record, with its policy and sequences, at the time of the backup.
     pub row: RoomRow,
-    /// The room's members as the nodes had recorded them, sorted by handle.
+    /// The room's members as the nodes had recorded them, sorted by handle. One whom the opening of a restored cluster
+    /// had barred has no role.
     pub members: Vec<RoomMember>,
     /// The room's keys, locks and schedules.
     pub state: Vec<StateEntry>,
@@ -54,6 +56,8 @@ pub struct SavedRoom {
     pub consumers: Vec<SavedConsumer>,
     /// The events of the room's roster with their sequences, oldest first. They are not verified.
     pub roster: Vec<(u64, RosterEvent)>,
+    /// The same events as they were signed.
+    pub roster_entries: Vec<RosterEntry>,
     /// The message ids that the room remembered.
     pub ids: SavedIds,
     /// Number of the producers with a chosen name that the room would still remember.
@@ -143,7 +147,8 @@ impl SavedRoom {
         let timeline = shard.read_timeline(id, &row, out)?;
         let load = || BackupContents::load_for_copy(&record, &meta, (group, &shard), (id, row.clone()), reader);
         let contents = row.policy.is_some_and(|policy| policy.encrypt || policy.sign).then(load).transpose()?;
-        let roster = shard.read_roster(id)?;
+        let roster_entries = shard.read_roster(id)?;
+        let roster = decode_roster(&roster_entries)?;
         let saved = Self {
             members: shard.read_members(id)?,
             state: shard.read_state_entries(id)?,
@@ -155,6 +160,7 @@ impl SavedRoom {
             id,
             row,
             roster,
+            roster_entries,
             now_ms,
             timeline,
         };
@@ -189,6 +195,14 @@ impl SavedRoom {
             restores_sender: message.original.is_some_and(|original| original.restores_sender),
         })
     }
+}
+
+fn decode_roster(entries: &[RosterEntry]) -> Result<Vec<(u64, RosterEvent)>> {
+    let decode = |entry: &RosterEntry| {
+        let event = entry.event.clone().unwrap_or_default().decode_unverified();
+        Ok((entry.sequence, event.map_err(|error| Failure::local(format!("read the roster: {error}")))?))
+    };
+    entries.iter().map(decode).collect()
 }
 
 impl Timeline {
@@ -306,7 +320,7 @@ impl<'a> Snapshot<'a> {
             Some(Key::Member(of, user)) if of == room => {
                 members.extend(MemberRow::decode(value.clone()).map(|row| RoomMember {
                     user: user.into(),
-                    role: row.role,
+                    role: effective_role(&row).unwrap_or_default().into(),
                     key_fingerprint: row.key_fingerprint,
                     ..RoomMember::default()
                 }));
@@ -335,13 +349,9 @@ impl<'a> Snapshot<'a> {
         self.read_room_rows(kind, room)?.into_iter().map(decode).collect()
     }
 
-    fn read_roster(&self, room: RoomId) -> Result<Vec<(u64, RosterEvent)>> {
-        let decode = |(_, row): (Bytes, RosterRow)| {
-            let entry = row.entry.unwrap_or_default();
-            let event = entry.event.unwrap_or_default().decode_unverified();
-            Ok((entry.sequence, event.map_err(|error| Failure::local(format!("read the roster: {error}")))?))
-        };
-        self.decode_room_rows(ordinal::ROSTER, room)?.into_iter().map(decode).collect()
+    fn read_roster(&self, room: RoomId) -> Result<Vec<RosterEntry>> {
+        let rows = self.decode_room_rows::<RosterRow>(ordinal::ROSTER, room)?;
+        Ok(rows.into_iter().map(|(_, row)| row.entry.unwrap_or_default()).collect())
     }
 
     /// Reads the message ids of the room `id`, whose id window decides which of them count at `now_ms`.

@@ -101,6 +101,7 @@ impl BackupContents {
                 let request: v1::GetCertificatesRequest = decode(request)?;
                 encode(self.certificates(request.key_fingerprint[..].try_into().ok(), &request.root))
             }
+            "AccessService/ReadAccess" => encode(self.read_access(&decode(request)?)),
             "KeyringService/GetKeyring" => encode(self.keyring(decode(request)?)?),
             "RestoreService/ListRestores" => encode(v1::ListRestoresResponse {
                 history: self.meta.restored_ms(),
@@ -151,7 +152,15 @@ impl BackupContents {
         let bumps = shard.epoch_bumps(room.id, request.from_epoch, size);
         let is_complete = entries.len() < size && bumps.len() < size;
         let keyrings = room.description.keyrings;
-        Ok(v1::ReadRosterResponse { entries, bumps, is_complete, keyrings, history: shard.restored_ms(), key_ends: 0 })
+        Ok(v1::ReadRosterResponse {
+            entries,
+            bumps,
+            is_complete,
+            keyrings,
+            history: shard.restored_ms(),
+            key_ends: 0,
+            access: self.meta.access_head(),
+        })
     }
 
     fn room_creation(&self, request: v1::GetRoomCreationRequest) -> Result<v1::GetRoomCreationResponse> {
@@ -161,6 +170,13 @@ impl BackupContents {
         let paths = root.map(|root| self.meta.room_certificates(&creation, root)).unwrap_or_default();
         let creator = v1::GetCertificatesResponse { paths, root: self.root(), end: None };
         Ok(v1::GetRoomCreationResponse { creation: Some(creation), creator: Some(creator) })
+    }
+
+    /// Returns a page of the access log with all seals, also if a brief one was asked for.
+    fn read_access(&self, request: &v1::ReadAccessRequest) -> v1::ReadAccessResponse {
+        let v1::AccessHead { height, hash } = self.meta.access_head().unwrap_or_default();
+        let records = self.meta.access_records(request.from_height, PAGE_BYTES_MAX);
+        v1::ReadAccessResponse { records, height, hash, root: self.root(), history: self.meta.restored_ms() }
     }
 
     /// Returns the root without the hash of the ends of keys, so that the reader does not ask for them.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use unibus_host::backup::{BackupDir, cluster_of};
 use unibus_host::files::Identity;
 use unibus_machine::key::ordinal;
-use unibus_machine::{Machine, id_window_ms, takes_guests};
+use unibus_machine::{Machine, effective_role, id_window_ms, takes_guests};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ClusterId, DeviceId, GroupId, RoomId};
 use unibus_proto::row::RoomRow;
@@ -23,9 +23,17 @@ use crate::base::output::Output;
 use crate::base::time::now_ms;
 use crate::terminal::commands::cluster::backup::saved_room::{Snapshot, load_record};
 
-/// The kinds of the metadata group's rows that find a room, and certify its creator.
-const META_KINDS: [u8; 5] =
-    [ordinal::GROUP, ordinal::DIRECTORY, ordinal::SUBJECT, ordinal::ROOT, ordinal::CERTIFICATES];
+/// The kinds of the metadata group's rows that find a room, and vouch for its creator.
+const META_KINDS: [u8; 8] = [
+    ordinal::GROUP,
+    ordinal::DIRECTORY,
+    ordinal::SUBJECT,
+    ordinal::ROOT,
+    ordinal::CERTIFICATES,
+    ordinal::ACCESS_HEAD,
+    ordinal::ACCESS_RECORD,
+    ordinal::LOGGED_ROOT,
+];
 /// The kinds of a room's rows that every reader needs. Their keys continue with the room's id.
 const ROOM_KINDS: [u8; 7] = [
     ordinal::ROOM,
@@ -100,7 +108,7 @@ impl BackupContents {
             let machine = saved.load_rows(|key, value| is_needed(key, value, &ids, part))?;
             for id in ids {
                 let Some(row) = machine.room(id).filter(|row| row.closed_ms == 0) else { continue };
-                let role = machine.member(id, &reader.handle).map(|member| member.role());
+                let role = machine.member(id, &reader.handle).as_ref().and_then(effective_role);
                 match check_readable(&row, role, reader) {
                     Ok(()) => {}
                     Err(refusal) if filter.as_subject().is_some() => return Err(refusal),
@@ -141,7 +149,7 @@ impl BackupContents {
         let mut contents = Self::without_rooms(record, meta, reader)?;
         let ids = BTreeSet::from([id]);
         let machine = saved.load_rows(|key, value| is_needed(key, value, &ids, RoomPart::WholeState))?;
-        let role = machine.member(id, &reader.handle).map(|member| member.role());
+        let role = machine.member(id, &reader.handle).as_ref().and_then(effective_role);
         let description = describe_room(id, &row, role, (shard, &machine), record);
         contents.rooms.insert(id, LoadedRoom { id, row, description, timeline: None });
         contents.shards.insert(shard, machine);
