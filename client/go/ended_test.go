@@ -92,6 +92,7 @@ func TestGoAndRustShareThePinOfTheAccessLog(t *testing.T) {
 		if isTrustFile := i == 1; !isTrustFile {
 			s.showAccess(earlier)
 			fails(t, errorOf(s.attempt(start())), ErrUnreachable, "this device has seen")
+			done(os.Unsetenv("UNIBUS_CREDENTIALS"))
 			newUser("latest")
 			ok(s.attempt(start()))
 		}
@@ -113,7 +114,7 @@ func TestADeviceThatTheRosterEndsGetsNoKey(t *testing.T) {
 	isNew := func(bundle *v1.Signed) bool { return !proto.Equal(bundle, first) }
 	laptop := &v1.DeviceBundle{}
 	done(signed.Peek(withLaptop.Bundles[slices.IndexFunc(withLaptop.Bundles, isNew)], laptop))
-	s.bob.ctlExiting(3, "device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
 
 	s.showBob(func(bob *v1.AudienceMember) { bob.Devices = withLaptop })
 	puts := ok(s.attempt(s.diskless()))

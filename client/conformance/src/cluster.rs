@@ -208,6 +208,7 @@ impl Cluster {
             fs::copy(self.dir.join(&lost).join(file), self.dir.join("dev").join(file))?;
         }
 
+        // `dev` also opens the restored cluster.
         self.start_all().await
     }
 
