@@ -2,6 +2,7 @@
 //!
 //! `SEED=7 cargo test --workspace --test service` runs the tests with another order of tasks and other delays.
 
+mod access;
 mod agreement;
 mod attention;
 mod audit;
@@ -21,6 +22,7 @@ mod keys;
 mod leaders;
 mod members;
 mod older_clients;
+mod opening;
 mod orphan;
 mod publish;
 mod quotas;

@@ -53,7 +53,7 @@ pub(crate) async fn watch(
                 // Operators wait for the log line below, and a bundle also changes for other reasons.
                 let is_renewed = certificates.told != used.get() || certificates.peer.authorities != trusted;
                 trusted.clone_from(&certificates.peer.authorities);
-                used.derive_sign_key(&certificates);
+                used.take_keys(&certificates);
                 client.renew(certificates.client);
                 let until: Vec<_> = certificates.told.iter().map(|it| (it.port.clone(), it.expires_ms)).collect();
                 if is_renewed {

@@ -12,9 +12,10 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use tonic_types::StatusExt;
-use unibus_proto::v1::{PublishResponse, Right, RoomRole, publish_outcome};
+use unibus_proto::v1::{HandInRequest, PublishResponse, Right, RoomRole, Signed, publish_outcome};
 
 use crate::grants::can;
+use crate::opening::Operator;
 use crate::simulation::simulate;
 use policy::{CALLERS, lines};
 use world::World;
@@ -56,12 +57,44 @@ fn every_rpc_answers_every_caller_as_the_policy_says() {
                     let why = answer.err().map(|status| status.message().to_owned()).unwrap_or_default();
                     wrong.push(format!("{} {} by {caller}: {found}, expected {expected} {why}", line.rpc, line.object));
                 } else if found == "OK" {
-                    world.restore(line.rpc, caller, line.object).await;
+                    world.restore(line.rpc, line.object).await;
                 }
                 cells += 1;
             }
         }
         assert!(wrong.is_empty(), "{} of {cells} are wrong:\n{}", wrong.len(), wrong.join("\n"));
+    });
+}
+
+#[test]
+fn a_closed_cluster_refuses_every_rpc_but_the_challenge_and_the_opening() {
+    simulate(async {
+        let world = World::new().await;
+        let operator = Operator::close(&world.cluster).await;
+        let is_closed = async |rpc: &str, caller: &str| {
+            let answer = wire::call(&world.routes, rpc, &world.credential(caller), Bytes::new()).await;
+            let info = answer.err().and_then(|status| status.get_details_error_info());
+            info.is_some_and(|info| info.metadata.get("cause").is_some_and(|cause| cause == "CLOSED"))
+        };
+
+        for rpc in policy::described() {
+            let is_served = rpc == "AuthService/Challenge" || rpc.starts_with("OpeningService/");
+            for caller in CALLERS.into_iter().filter(|caller| *caller != "local") {
+                assert_eq!(is_closed(&rpc, caller).await, !is_served, "{rpc} by {caller}");
+            }
+        }
+        assert!(!is_closed("ClusterService/GetStatus", "local").await);
+
+        operator.open().await;
+        assert!(!is_closed("AuthService/WhoAmI", "member").await);
+        let large = HandInRequest {
+            journal: Some(Signed { payload: vec![0; 1 << 20].into(), ..Signed::default() }),
+            actor: None,
+        };
+        let credential = world.credential("nobody");
+        let answer =
+            wire::call(&world.routes, "OpeningService/HandIn", &credential, large.encode_to_vec().into()).await;
+        assert!(answer.unwrap_err().message().contains("at most 16384 bytes"), "an open cluster reads no journal");
     });
 }
 
@@ -133,7 +166,7 @@ fn a_room_that_one_may_not_read_answers_byte_for_byte_as_one_that_is_not_there()
         assert!(hidden.len() >= 8, "{} RPCs name a room", hidden.len());
         for line in hidden {
             for caller in SIGNED_IN {
-                // An admin of the cluster may purge or certify every room.
+                // An admin of the cluster may purge or vouch for every room.
                 let for_admins = [
                     "RoomService/PurgeRoom",
                     "SpaceService/PreviewDeletion",

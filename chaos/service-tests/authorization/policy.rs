@@ -37,6 +37,7 @@ fn parse(line: &'static str) -> Line {
         "X" => "USER_NOT_FOUND",
         "E" => "NOT_ENCRYPTED",
         "I" => "INVALID",
+        "V" => "VERSION_SKEW",
         _ => panic!("{line}: {symbol} is no answer"),
     };
     let expected: Vec<_> = words.map(code).collect();
@@ -46,7 +47,7 @@ fn parse(line: &'static str) -> Line {
 }
 
 /// Every RPC of the client API, from the descriptors.
-fn described() -> BTreeSet<String> {
+pub fn described() -> BTreeSet<String> {
     let set = FileDescriptorSet::decode(unibus_proto::DESCRIPTORS).unwrap();
     let files = set.file.iter().filter(|file| file.package() == "unibus.v1");
     let services = files.flat_map(|file| &file.service);

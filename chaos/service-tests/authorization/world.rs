@@ -12,6 +12,7 @@ use unibus_proto::v1::*;
 use unibus_sim_node::sim::node;
 
 use super::wire::Credential;
+use crate::access::{begin_log, entry};
 use crate::cluster::{
     CLUSTER, Cluster, User, add_user, by_subject, earliest, fingerprint, give, id_of, identity, sign_key, signed,
     unique,
@@ -89,6 +90,7 @@ impl World {
 
         give(&self.cluster, "guest", "common.>", &[Right::Publish]).await;
         give(&self.cluster, "grantee", "common.>", &[Right::Publish, Right::Subscribe, Right::Manage]).await;
+        begin_log(&self.callers["clu-adm"], &[&self.callers["old-key"], &self.callers["new-key"]]).await;
         with_new_key(&self.callers["clu-adm"], &self.callers["old-key"]).await;
         let rekeyed = with_new_key(&self.callers["clu-adm"], &self.callers["new-key"]).await;
         self.callers.insert("new-key", rekeyed);
@@ -152,11 +154,8 @@ impl World {
     }
 
     /// Undoes the effects of an allowed call that would disturb the next ones.
-    pub async fn restore(&self, rpc: &str, caller: &str, object: &str) {
-        if rpc == "UserService/RevokeUser" {
-            let reinstate = ReinstateUserRequest { request_id: unique(16), handle: Self::handle(caller, object) };
-            self.cluster.service(1).reinstate_user(&Caller::Local, reinstate).await.unwrap();
-        } else if rpc == "RoomService/AppendRoster" {
+    pub async fn restore(&self, rpc: &str, object: &str) {
+        if rpc == "RoomService/AppendRoster" {
             self.host.change(self.room(object), &self.callers["victim"].identity, None).await;
         }
     }
@@ -186,7 +185,16 @@ impl World {
                 let room = Some(by_subject(&self.room(object).subject));
                 GetRoomCreationRequest { room, root: unique(32) }.encode_to_vec()
             }
-            "RestoreService" | "TrustService" => vec![],
+            "AccessService" if method == "ListCreations" => {
+                ListCreationsRequest { user: Self::handle(caller, object), ..Default::default() }.encode_to_vec()
+            }
+            "AccessService" if method == "AppendAccess" => {
+                // "own" is an entry that the caller seals, and "other" one of the admin.
+                let signer = &self.actor(if object == "own" { caller } else { "clu-adm" }).identity;
+                let change = AccessRoom { subject: "any".into(), creation_hash: unique(32), is_only_genuine: false };
+                entry(&self.host.service, signer, vec![change.into()]).await.encode_to_vec()
+            }
+            "AccessService" | "OpeningService" | "RestoreService" | "TrustService" => vec![],
             "StateService" => state_request(method, object, self.room(object).room_id.clone()),
             "PolicyService" if method == "SetPolicy" => {
                 SetPolicyRequest { request_id: unique(16), policy: Some(ClusterPolicy::default()) }.encode_to_vec()
@@ -276,7 +284,6 @@ impl World {
                 SetUserRoleRequest { request_id, handle, role }.encode_to_vec()
             }
             "RevokeUser" => RevokeUserRequest { request_id, handle }.encode_to_vec(),
-            "RekeyUser" => RekeyUserRequest { request_id, change: None }.encode_to_vec(),
             "ReinstateUser" => ReinstateUserRequest { request_id, handle }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }
@@ -459,7 +466,8 @@ fn invitation_request(method: &str, user: String) -> Vec<u8> {
         "AcceptInvitation" => {
             let key = ed25519_dalek::SigningKey::from_bytes(&[9; 32]);
             let acceptance = Acceptance { user, user_key: key.verifying_key().to_bytes().to_vec().into() };
-            AcceptInvitationRequest { acceptance: Some(Signed::sign(CLUSTER, &acceptance, &[&key])) }.encode_to_vec()
+            let acceptance = Some(Signed::sign(CLUSTER, &acceptance, &[&key]));
+            AcceptInvitationRequest { acceptance, ..Default::default() }.encode_to_vec()
         }
         _ => panic!("{method}: no request is known for it"),
     }

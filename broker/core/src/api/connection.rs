@@ -252,6 +252,13 @@ impl Connection {
         })
     }
 
+    /// Records that the cluster's client authority has signed a request on this connection, which counts as a sign-in.
+    pub(super) fn used_by_authority(&self) {
+        if !self.0.is_signed_in.swap(true, Ordering::AcqRel) {
+            self.0.table.state().decrement_not_signed_in(self.0.source);
+        }
+    }
+
     /// Admits a health or reflection request, which needs no sign-in. Fails if the connection has too many open.
     pub fn begin_public(&self) -> Outcome<OwnedSemaphorePermit> {
         self.0.public_request_permits.clone().try_acquire_owned().map_err(|_| {

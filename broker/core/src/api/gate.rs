@@ -1,5 +1,5 @@
-//! The middleware that every gRPC request passes before its message is read. It authenticates the caller, and enforces
-//! the deadline and the connection's limits. New RPCs are covered automatically.
+//! The middleware that every gRPC request passes before its message is read. It refuses the users of a closed cluster,
+//! authenticates the caller, and enforces the deadline and the connection's limits. New RPCs are covered automatically.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -38,12 +38,16 @@ const AUTHORIZATION_SCHEME: &str = "Unibus ";
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for calls that need no sign-in token. It is shorter than that of authenticated calls.
 const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size in bytes of a call of the opening once the cluster is open. A notice has a few hundred.
+const OPEN_CLUSTER_BYTES_MAX: usize = 16 << 10;
 
 /// The kind of a gRPC call, which decides whether the call needs a sign-in token, and which timeout applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RpcKind {
     /// A call that needs no token, such as the sign-in itself.
     SignIn,
+    /// A call of a closed cluster's opening. Its message carries a signature in place of a token.
+    Opening,
     /// A streaming call. It has no deadline, and stays open for as long as the caller wants.
     Stream(ResponseKind),
     Unary,
@@ -55,6 +59,9 @@ impl RpcKind {
             "/unibus.v1.AuthService/Challenge"
             | "/unibus.v1.AuthService/SignIn"
             | "/unibus.v1.InvitationService/AcceptInvitation" => Self::SignIn,
+            "/unibus.v1.OpeningService/HandIn"
+            | "/unibus.v1.OpeningService/InspectClosed"
+            | "/unibus.v1.OpeningService/Open" => Self::Opening,
             "/unibus.v1.MessageService/PublishStream" => Self::Stream(ResponseKind::AnswerStream),
             "/unibus.v1.MessageService/Subscribe" | "/unibus.v1.BackupService/CreateBackup" => {
                 Self::Stream(ResponseKind::ServerStream)
@@ -67,7 +74,7 @@ impl RpcKind {
         match self {
             Self::SignIn => Some(SIGN_IN_TIMEOUT),
             Self::Stream(_) => None,
-            Self::Unary => Some(CALL_DURATION_MAX),
+            Self::Opening | Self::Unary => Some(CALL_DURATION_MAX),
         }
     }
 
@@ -131,7 +138,7 @@ pub(super) async fn admit_request<E: Env>(
     match rpc {
         _ if !wants_progress => response.await,
         RpcKind::Stream(shape) => with_progress_frames::<E>(shape, beat, activity, response).await,
-        RpcKind::SignIn | RpcKind::Unary => {
+        RpcKind::SignIn | RpcKind::Opening | RpcKind::Unary => {
             with_progress_frames::<E>(ResponseKind::Unary, None, activity, response).await
         }
     }
@@ -172,10 +179,17 @@ async fn authenticate_and_run<E: Env>(
         let _permit = begin_sign_in(connection)?;
         return Ok(next.run(request).await);
     }
+    if rpc == RpcKind::Opening {
+        let _permit = begin_sign_in(connection)?;
+        // Anybody can send these calls, so they may be large only while they have a use.
+        let request = if service.is_closed() { request } else { read_small_request(request).await? };
+        return Ok(next.run(request).await);
+    }
     let is_local = request.extensions().get::<LocalCaller>().is_some();
     let caller = match is_local {
         true => Caller::Local,
         false => {
+            service.check_open().await?;
             let token = token_from_headers(request.headers())?;
             authenticate_on_connection(service, &token, connection.clone()).await?
         }
@@ -193,6 +207,18 @@ async fn authenticate_and_run<E: Env>(
             Ok(run_traced(request.map(|message| guarded_body(permit, message)), next).await)
         }
     }
+}
+
+/// Reads the body of an opening's call to an open cluster, and fails if it is too large for a notice.
+async fn read_small_request(request: Request<Body>) -> Outcome<Request<Body>> {
+    let (parts, body) = request.into_parts();
+    let body = axum::body::to_bytes(body, OPEN_CLUSTER_BYTES_MAX).await.map_err(|_| {
+        Failure::invalid(format!(
+            "request: the cluster is open, and takes only complete calls of at most {OPEN_CLUSTER_BYTES_MAX} bytes for \
+             an opening; sign in instead"
+        ))
+    })?;
+    Ok(Request::from_parts(parts, body.into()))
 }
 
 /// Runs the handler of a call, in a span of the trace that its `traceparent` header names, if it has that header.

@@ -4,6 +4,7 @@
 //! The caller comes from the metadata entry `authorization: Unibus <base64 of the encoded Token>`, or from the
 //! [`LocalCaller`] extension, which only the Unix socket's server sets.
 
+mod access;
 mod attention;
 mod auth;
 mod backup;
@@ -19,6 +20,7 @@ mod invitations;
 mod keyrings;
 mod keys;
 mod messages;
+mod opening;
 mod order;
 mod policy;
 mod progress;
@@ -38,6 +40,7 @@ use axum::middleware::from_fn_with_state;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use unibus_proto::limits::DECODE_BYTES_MAX;
+use unibus_proto::v1::access_service_server::AccessServiceServer;
 use unibus_proto::v1::attention_service_server::AttentionServiceServer;
 use unibus_proto::v1::auth_service_server::AuthServiceServer;
 use unibus_proto::v1::backup_service_server::BackupServiceServer;
@@ -50,6 +53,7 @@ use unibus_proto::v1::invitation_service_server::InvitationServiceServer;
 use unibus_proto::v1::key_service_server::KeyServiceServer;
 use unibus_proto::v1::keyring_service_server::KeyringServiceServer;
 use unibus_proto::v1::message_service_server::MessageServiceServer;
+use unibus_proto::v1::opening_service_server::OpeningServiceServer;
 use unibus_proto::v1::policy_service_server::PolicyServiceServer;
 use unibus_proto::v1::restore_service_server::RestoreServiceServer;
 use unibus_proto::v1::room_service_server::RoomServiceServer;
@@ -85,6 +89,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
     }
     let routes = Routes::new(limited!(AuthServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
         .add_service(limited!(InvitationServiceServer).max_decoding_message_size(SIGN_IN_BYTES_MAX))
+        .add_service(limited!(AccessServiceServer))
         .add_service(limited!(PolicyServiceServer))
         .add_service(limited!(SpaceServiceServer))
         .add_service(limited!(SpareServiceServer))
@@ -96,6 +101,7 @@ pub fn routes<E: Env>(service: Service<E>) -> Routes {
         .add_service(limited!(KeyServiceServer))
         .add_service(limited!(KeyringServiceServer))
         .add_service(limited!(WorkServiceServer))
+        .add_service(limited!(OpeningServiceServer))
         .add_service(limited!(RestoreServiceServer))
         .add_service(limited!(RoomServiceServer))
         .add_service(limited!(ErasureServiceServer))

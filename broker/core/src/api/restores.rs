@@ -3,8 +3,8 @@
 use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::restore_service_server::RestoreService;
 use unibus_proto::v1::{
-    FindCutRequest, FindCutResponse, ListRestoresRequest, ListRestoresResponse, PutRestoreNoticeRequest,
-    PutRestoreNoticeResponse, RestoreConsumerRequest, RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse,
+    FindCutRequest, FindCutResponse, ListRestoresRequest, ListRestoresResponse, RestoreConsumerRequest,
+    RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -39,13 +39,5 @@ impl<E: Env> RestoreService for Api<E> {
     ) -> Result<Response<RestoreRoomResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.restore_room(&caller, request.into_inner()).await)
-    }
-
-    async fn put_restore_notice(
-        &self,
-        request: Request<PutRestoreNoticeRequest>,
-    ) -> Result<Response<PutRestoreNoticeResponse>, Status> {
-        let caller = caller(&request)?;
-        answer(self.service.put_restore_notice(&caller, request.into_inner()).await)
     }
 }

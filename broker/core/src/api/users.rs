@@ -4,8 +4,8 @@ use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::user_service_server::UserService;
 use unibus_proto::v1::{
     AddUserRequest, AddUserResponse, GetUserRequest, GetUserResponse, ListUsersRequest, ListUsersResponse,
-    ReinstateUserRequest, ReinstateUserResponse, RekeyUserRequest, RekeyUserResponse, RevokeUserRequest,
-    RevokeUserResponse, SetUserRoleRequest, SetUserRoleResponse,
+    ReinstateUserRequest, ReinstateUserResponse, RevokeUserRequest, RevokeUserResponse, SetUserRoleRequest,
+    SetUserRoleResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -50,10 +50,5 @@ impl<E: Env> UserService for Api<E> {
         let caller = caller(&request)?;
         let user = self.service.reinstate_user(&caller, request.into_inner()).await;
         answer(user.map(|(user, missing)| ReinstateUserResponse { user: Some(user), missing }))
-    }
-
-    async fn rekey_user(&self, request: Request<RekeyUserRequest>) -> Result<Response<RekeyUserResponse>, Status> {
-        let caller = caller(&request)?;
-        answer(self.service.rekey_user(&caller, request.into_inner()).await)
     }
 }

@@ -13,6 +13,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ed25519_dalek::SigningKey;
 use parking_lot::RwLock;
 use unibus_proto::id::{ClusterId, NodeId};
+use unibus_proto::restore;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::NodeCertificate;
 use zeroize::Zeroizing;
@@ -30,6 +31,8 @@ pub struct Certificates {
     pub client: rustls::ServerConfig,
     /// The expiry dates and fingerprints of both certificates, as shown to operators.
     pub told: Vec<NodeCertificate>,
+    /// The `SubjectPublicKeyInfo` of each authority in `tls.client_ca`.
+    client_authority_keys: Vec<Vec<u8>>,
 }
 
 impl Certificates {
@@ -70,6 +73,7 @@ impl CertificateSource {
         };
         let peer = load("peer", &files.peer_cert, &files.peer_key, &files.peer_ca);
         let client = load("client", &files.client_cert, &files.client_key, &files.client_ca);
+        let client_authority_keys = client.iter().flat_map(|(_, material)| authority_keys(material)).collect();
         let (peer, client) = (
             peer.map(|(about, material)| {
                 told.push(about);
@@ -84,7 +88,9 @@ impl CertificateSource {
             }),
         );
         match (peer, client) {
-            (Some(peer), Some(client)) if problems.is_empty() => Ok(Certificates { peer, client, told }),
+            (Some(peer), Some(client)) if problems.is_empty() => {
+                Ok(Certificates { peer, client, told, client_authority_keys })
+            }
             _ => Err(problems),
         }
     }
@@ -151,6 +157,12 @@ impl CertificateSource {
     }
 }
 
+/// Returns the `SubjectPublicKeyInfo` of each authority that a port trusts.
+fn authority_keys(material: &Material) -> Vec<Vec<u8>> {
+    let parsed = material.authorities.iter().filter_map(|it| x509_parser::parse_x509_certificate(it).ok());
+    parsed.map(|(_, authority)| authority.public_key().raw.to_vec()).collect()
+}
+
 /// Checks that a certificate is valid now, and returns its expiry dates and fingerprint. `what` names the port.
 fn check_and_describe_certificate(
     what: &str,
@@ -181,6 +193,9 @@ fn check_and_describe_certificate(
     })
 }
 
+/// A function that takes a message and a signature, and returns whether the cluster's client authority has signed.
+type AuthorityCheck = Box<dyn Fn(&[u8], &[u8]) -> bool + Send + Sync>;
+
 /// The certificates that the node currently uses, for the API to report. Clones share all
 /// state.
 #[derive(Clone, Default)]
@@ -188,6 +203,7 @@ pub struct InUse {
     descriptions: Arc<RwLock<Vec<NodeCertificate>>>,
     is_bundled: Arc<OnceLock<bool>>,
     sign_key: Arc<RwLock<Option<SigningKey>>>,
+    authority_check: Arc<RwLock<Option<AuthorityCheck>>>,
 }
 
 impl InUse {
@@ -218,9 +234,25 @@ impl InUse {
         self.sign_key.read().clone()
     }
 
-    /// Derives the key with which this node signs sign-in tokens from the peer port's private key, and stores it.
+    /// Takes two things from loaded certificates: the key with which this node signs sign-in tokens, and the
+    /// authorities that may open a restored cluster.
     #[doc(hidden)]
-    pub fn derive_sign_key(&self, certificates: &Certificates) {
+    pub fn take_keys(&self, certificates: &Certificates) {
         *self.sign_key.write() = Some(certificates.sign_key());
+        let keys = certificates.client_authority_keys.clone();
+        self.set_authority_check(move |message, signature| {
+            keys.iter().any(|key| restore::verify(key, message, signature))
+        });
+    }
+
+    /// Sets the function that verifies a signature of the client authority. Simulated nodes pass a stand-in.
+    #[doc(hidden)]
+    pub fn set_authority_check(&self, check: impl Fn(&[u8], &[u8]) -> bool + Send + Sync + 'static) {
+        *self.authority_check.write() = Some(Box::new(check));
+    }
+
+    /// Returns whether one of this node's client authorities has signed `message`.
+    pub(crate) fn is_signed_by_authority(&self, message: &[u8], signature: &[u8]) -> bool {
+        self.authority_check.read().as_ref().is_some_and(|check| check(message, signature))
     }
 }

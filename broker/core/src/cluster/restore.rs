@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use unibus_proto::id::NodeId;
 use unibus_proto::log::{PlannedNode, Recovery};
-use unibus_proto::v1::RestoreNotice;
 use unibus_raft_store::env::{Clock, Env};
 use unibus_raft_store::identity::Promise;
 use unibus_raft_store::store::restore::{Restored, SavedSnapshot};
@@ -32,16 +31,15 @@ pub struct Lost {
 }
 
 /// Fills the data directories of all nodes of `plan` from a backup's snapshots, so that the nodes start as if they had
-/// all stopped at the same moment. `sign` must sign the restore's notice with the key of the cluster's client CA.
+/// all stopped at the same moment. The cluster starts closed.
 pub async fn fill<E: Env>(
     plan: &Plan,
     places: BTreeMap<NodeId, Place<E>>,
     config: &StoreConfig,
     snapshots: Vec<SavedSnapshot>,
     lost: Lost,
-    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<(), String> {
-    fill_at(None, plan, places, config, snapshots, lost, sign).await
+    fill_at(None, plan, places, config, snapshots, lost).await
 }
 
 /// Fills the nodes' data directories from a backup, like [`fill`]. If `history` is set, it replaces the current time as
@@ -54,7 +52,6 @@ pub async fn fill_at<E: Env>(
     config: &StoreConfig,
     snapshots: Vec<SavedSnapshot>,
     Lost { backup_ms, revisions_from }: Lost,
-    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
 ) -> Result<(), String> {
     let mut minted = BTreeMap::new();
     let mut at_ms = 0;
@@ -69,19 +66,14 @@ pub async fn fill_at<E: Env>(
         let directory_id = members[&NodeId(node.node_id)].to_bytes();
         PlannedNode { directory_id, ..node }
     });
-    let mut notice =
-        RestoreNotice { history: at_ms, lost_from_ms: backup_ms, lost_until_ms: at_ms, signatures: vec![] };
-    let signature = sign(&notice.signed_bytes(plan.cluster)).ok_or(
-        "sign the notice of the restore: the key of the client authority is not a P-256 key; pass the `ca` folder that \
-         `unibus-node plan` has created, or omit --ca",
-    )?;
-    notice.signatures.push(signature.into());
     let recovery = Recovery {
         node_id: plan.initializer().0,
         nodes: planned.collect(),
         history: at_ms,
-        notice: Some(notice),
+        notice: None,
         revisions_from,
+        is_closed: true,
+        lost_from_ms: backup_ms,
     };
     let restored = Restored { snapshots, members: members.clone(), recovery, at_ms };
     let promise = Promise { plan_hash: plan.hash(), initializer: members[&plan.initializer()], formed: Some(members) };

@@ -21,6 +21,12 @@ pub(super) fn parse_key(what: &str, bytes: &[u8]) -> Outcome<[u8; 32]> {
     bytes.try_into().map_err(|_| wrong())
 }
 
+/// Parses an optional 32-byte fingerprint from a request field; `None` if the field is empty.
+pub(super) fn parse_optional_fingerprint(field: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {
+    let wrong = |_| Failure::invalid(format!("{field}: found {} bytes, expected 32", bytes.len()));
+    (!bytes.is_empty()).then(|| bytes.try_into().map_err(wrong)).transpose()
+}
+
 pub(super) fn parse_user_role(role: i32) -> Outcome<UserRole> {
     match UserRole::try_from(role) {
         Ok(role @ (UserRole::Member | UserRole::Admin)) => Ok(role),

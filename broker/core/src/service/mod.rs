@@ -12,6 +12,7 @@ mod attention;
 mod check;
 pub mod cluster;
 pub mod figures;
+mod opening;
 mod parts;
 pub mod people;
 mod permit;
@@ -41,7 +42,10 @@ use crate::shard::Shards;
 use attention::AttentionState;
 use cluster::bundle::LoadedBundle;
 use figures::ScrapeState;
+pub use opening::Authorized;
+use opening::journals::Journals;
 pub use parts::{NoVitals, ServiceParts, Vitals};
+use people::access::BriefPages;
 pub use people::auth::Caller;
 use people::auth::TokenCache;
 use people::challenges::Challenges;
@@ -73,6 +77,8 @@ struct ServiceInner<E: Env> {
     challenges: Mutex<Challenges<E>>,
     forwarded_sign_in_permits: Semaphore,
     tokens: Mutex<TokenCache>,
+    brief_pages: BriefPages,
+    journals: Mutex<Journals>,
     counters: Arc<Counters>,
     started: InstantOf<E>,
     config: OnceLock<Vec<ConfigValue>>,
@@ -122,6 +128,8 @@ impl<E: Env> Service<E> {
                 challenges: Mutex::default(),
                 forwarded_sign_in_permits: Semaphore::new(sign_in::FORWARDED_SIGN_INS_MAX),
                 tokens: Mutex::default(),
+                brief_pages: BriefPages::default(),
+                journals: Mutex::default(),
                 counters,
                 started: now::<E>(),
                 config: OnceLock::new(),
@@ -264,6 +272,11 @@ impl<E: Env> Service<E> {
             agreed_ms: Some(self.shards().certain_agreed_time_ms(GroupId::META).unwrap_or(0)),
             registry: Some(self.inner.parts.members.registry()),
         }
+    }
+
+    /// Returns the ids of all groups but meta.
+    fn shard_ids(&self) -> impl Iterator<Item = GroupId> {
+        self.shards().ids().filter(|group| !group.is_meta())
     }
 
     fn node(&self) -> NodeId {

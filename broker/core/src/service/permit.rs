@@ -123,6 +123,11 @@ impl<E: Env> Service<E> {
 
     /// Describes the device and node through which an admin's request came, for the `origin` field of audited commands.
     pub(super) fn audit_origin(&self, AdminPermit(caller): AdminPermit<'_>) -> String {
+        self.origin_of(caller)
+    }
+
+    /// Like [`audit_origin`](Self::audit_origin), for a command whose own signatures authorize it.
+    pub(super) fn origin_of(&self, caller: &Caller) -> String {
         let node = self.name_of(self.node());
         match caller {
             Caller::User { device, .. } => format!("device {device} through {node}"),
@@ -134,6 +139,14 @@ impl<E: Env> Service<E> {
     /// replicas lack the room.
     pub(super) fn operator_permit(&self, AdminPermit(caller): AdminPermit<'_>, wanted: &RoomLookup) -> Option<Permit> {
         self.look_up_room_access(caller.user().ok()?.0, self.locate_room(wanted)?)
+    }
+
+    /// Returns a permit without any right, with which the roster of any room can be read for an opening; `None` if the
+    /// local replicas lack the room.
+    pub(super) fn roster_permit(&self, _: AdminPermit<'_>, wanted: &RoomLookup) -> Option<Permit> {
+        let (room, shard) = self.locate_room(wanted)?;
+        let row = self.shards().group(shard).ok()?.view(|machine| machine.room(room))?;
+        Some(Permit { room, shard, row, rights: RoomAccess::default() })
     }
 
     /// Checks that the caller may take `action` in a room, and returns a permit as proof. The local replicas suffice to

@@ -157,6 +157,7 @@ impl<E: Env> Service<E> {
         let mut invitee_cursors = BTreeMap::new();
         loop {
             pause::<E>(RECONCILE_INTERVAL).await;
+            self.drop_journals_if_open();
             let meta = self.shards().meta();
             if meta.leader() != Some(self.node()) {
                 (seen, told, revoked) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());

@@ -9,6 +9,7 @@ use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::{Proposal, proposal::Command};
+use unibus_proto::v1::{AccessEntry, AccessRecord, access_change::Change};
 use unibus_raft_store::env::{Env, Instant, InstantOf};
 use unibus_raft_store::space::SpaceLevel;
 use unibus_raft_store::{Group, GroupStatus};
@@ -135,6 +136,7 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         // Without new bundles it only ends devices, which is how a user locks out a stolen one.
         Command::DeviceListPut(put) => put.bundles.is_empty(),
         Command::GrantChange(change) => change.removes,
+        Command::AccessAppend(append) => append.is_opening || !append.records.iter().all(only_gives_access),
         Command::StateWrite(write) => write.request.as_ref().is_some_and(|request| request.content.is_none()),
         Command::ClusterInit(_)
         | Command::UserChange(_)
@@ -146,6 +148,10 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
         | Command::BackupStored(_)
         | Command::CertificatePut(_)
         | Command::KeyEndPut(_)
+        | Command::AccessEnforce(_)
+        | Command::DeviceListRestore(_)
+        | Command::MemberBar(_)
+        | Command::ClusterOpen(_)
         | Command::InvitationWithdraw(_)
         | Command::RoomActivate(_)
         | Command::RosterAppend(_)
@@ -209,6 +215,16 @@ pub(super) fn is_allowed_on_full_disk(command: &Command) -> bool {
     }
 }
 
+/// Returns true if a record of the access log can take no access away. A change of a user may do either.
+fn only_gives_access(record: &AccessRecord) -> bool {
+    let changes = AccessEntry::decode(record.entry.clone()).unwrap_or_default().changes;
+    changes.iter().all(|change| match &change.change {
+        Some(Change::Grant(grant)) => !grant.is_removal,
+        Some(Change::Invite(_) | Change::Accept(_)) | None => true,
+        Some(_) => false,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use unibus_proto::log::{CommandBatch, DeviceListPut, PublishBatch, Tick};
@@ -220,6 +236,22 @@ mod tests {
         is_encoded_allowed_on_full_disk(
             &Proposal { at_ms: 0, command: Some(command), ..Proposal::default() }.encode_to_vec().into(),
         )
+    }
+
+    #[test]
+    fn a_loss_of_access_and_an_opening_go_on_but_a_new_grant_waits() {
+        use unibus_proto::log::AccessAppend;
+        use unibus_proto::v1::AccessGrant;
+
+        let append = |is_removal, is_opening| {
+            let changes = vec![AccessGrant { is_removal, ..AccessGrant::default() }.into()];
+            let entry = AccessEntry { changes, ..AccessEntry::default() }.encode_to_vec().into();
+            let records = vec![AccessRecord { entry, ..AccessRecord::default() }];
+            Command::AccessAppend(AccessAppend { records, is_opening, ..AccessAppend::default() })
+        };
+        assert!(little(append(true, false)) && little(append(false, true)));
+        assert!(!little(append(false, false)));
+        assert!(little(Command::MemberBar(Default::default())) && little(Command::ClusterOpen(Default::default())));
     }
 
     #[test]

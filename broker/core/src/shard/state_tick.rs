@@ -155,6 +155,9 @@ impl<E: Env> Shards<E> {
     /// Returns true if the schedules of a device may fire: according to the local replica, the device is active or
     /// retired. They may not fire once the device was revoked, or its user's key was replaced.
     pub(crate) fn may_fire_schedules(&self, user: &Handle, device: DeviceId) -> Result<bool, Failure> {
+        if self.meta().view(|machine| machine.has_device_ended(user, device)) {
+            return Ok(false);
+        }
         let is_retired = |ended: &EndedDevice| ended.device_id == device.0[..] && ended.reason() == DeviceEnd::Retired;
         Ok(self.group(self.of_user(user))?.view(|machine| {
             let list = || machine.devices(user)?.device_list?.decode_unverified::<DeviceList>().ok();

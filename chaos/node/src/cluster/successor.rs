@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::LocalBoxFuture;
+use futures::future::{BoxFuture, LocalBoxFuture};
 use parking_lot::Mutex;
+use prost::Message;
 use unibus_broker_core::cluster::plan::Plan as Planned;
 use unibus_broker_core::cluster::restore::{self, Place};
+use unibus_broker_core::service::{Outcome, Service};
 use unibus_proto::file_hash::FileSum;
-use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::v1::BackupRecord;
+use unibus_proto::id::{ClusterId, GroupId, NodeId};
+use unibus_proto::v1::{BackupRecord, OpenRequest, OpeningStep, RestoreNotice, opening_step};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::store::restore::SavedSnapshot;
 
@@ -39,7 +41,8 @@ fn place_of(sum: FileSum) -> PathBuf {
 }
 
 impl Cluster {
-    /// As many new nodes in the same network, with the data of a backup on their disks. No node runs yet.
+    /// As many new nodes in the same network, with the data of a backup on their disks. No node runs yet, and the
+    /// cluster is closed.
     pub async fn successor(&self, saved: &Saved) -> Result<Self, String> {
         let Inner { handle, hub, listeners, seed, planned, store, sync_nanos, .. } = &*self.inner;
         let last = self.ids().last().map_or(0, |id| id.0);
@@ -62,6 +65,16 @@ impl Cluster {
         let cluster = Self { inner: Arc::new(inner) };
         cluster.fill_boxed(saved).await?;
         Ok(cluster)
+    }
+
+    /// Opens a closed cluster through one of its running nodes, and repeats no lost change. Safe to repeat.
+    pub fn open_unchanged(&self) -> BoxFuture<'static, Result<(), String>> {
+        let node = self.ids().into_iter().filter(|id| self.is_awake(*id)).find_map(|id| self.node(id));
+        let cluster = self.cluster_id();
+        Box::pin(async move {
+            let service = node.ok_or("no node runs")?.service();
+            open_unchanged(&service, cluster).await.map_err(|failure| failure.to_string())
+        })
     }
 
     /// The box keeps the store's code in this library, as in [`crate::sim::node`].
@@ -92,6 +105,21 @@ impl Cluster {
         let config = StoreConfig { groups: planned.groups(), ..store.clone() };
         let backup_ms = saved.record.source.as_ref().map_or(0, |source| source.time_ms);
         let lost = restore::Lost { backup_ms, revisions_from: 0 };
-        restore::fill(planned, places, &config, snapshots, lost, |notice| Some(authority_signature(notice))).await
+        restore::fill(planned, places, &config, snapshots, lost).await
     }
+}
+
+async fn open_unchanged(service: &Service<SimEnv>, cluster: ClusterId) -> Outcome<()> {
+    let shards = service.shards();
+    shards.barrier(GroupId::META).await?;
+    let (restore, access) = shards.meta().view(|machine| (machine.closed_restore(), machine.access_head()));
+    let Some(restore) = restore else { return Ok(()) };
+
+    let history = restore.history;
+    let lost_from_ms = restore.lost_from_ms;
+    let mut notice = RestoreNotice { history, lost_from_ms, lost_until_ms: history, signatures: Vec::new(), access };
+    notice.signatures.push(authority_signature(&notice.signed_bytes(cluster)).into());
+    let step = OpeningStep { history, step: Some(opening_step::Step::Notice(notice)) };
+    let request = OpenRequest { step: step.encode_to_vec().into(), signatures: Vec::new() };
+    service.open(service.authorize_step(true, &request)?).await.map(drop)
 }

@@ -12,6 +12,7 @@ use unibus_raft_store::error::StoreError;
 use unibus_raft_store::{Identity, Store, StoreConfig};
 
 use super::env::SimEnv;
+use super::grpc::authority_signature;
 
 /// Starts a node, as [`Node::start`] does.
 pub fn start(env: SimEnv, config: NodeConfig, key: SigningKey) -> BoxFuture<'static, Result<Node<SimEnv>, NodeError>> {
@@ -27,7 +28,8 @@ pub fn open_store(
     Box::pin(Store::open(env, identity, config))
 }
 
-/// The gRPC routes of a node's service.
+/// The gRPC routes of a node's service, which from then on takes [`authority_signature`] for a real signature.
 pub fn routes(service: Service<SimEnv>) -> Routes {
+    service.certificates().set_authority_check(|message, signature| authority_signature(message) == signature);
     unibus_broker_core::api::routes(service)
 }

@@ -73,12 +73,15 @@ impl<E: Env> Service<E> {
     }
 
     fn missing_root_finding(&self) -> Option<Finding> {
-        let lacks_root = self.shards().meta().view(|machine| machine.root()).is_none();
-        lacks_root.then(|| Finding {
+        let (root, head) = self.shards().meta().view(|machine| (machine.root(), machine.access_head()));
+        head.is_none().then(|| Finding {
             kind: FindingKind::NoRoot,
             audience: Visibility::AdminsOnly,
             object: String::new(),
-            problem: "the cluster has no root, so clients refuse its encrypted and signed rooms".into(),
+            problem: match root {
+                Some(_) => "the cluster's root has not begun the access log, by which clients verify users".into(),
+                None => "the cluster has no root, so clients refuse its encrypted and signed rooms".into(),
+            },
             remedy: "run `unibusctl trust init`".into(),
         })
     }

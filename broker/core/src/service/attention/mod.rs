@@ -48,15 +48,13 @@ enum FindingKind {
     Quota,
     NoAdmin,
     NoRoot,
-    Uncertified,
-    Unended,
     NoSpare,
     Bundle,
     Held,
 }
 
 /// All kinds of items with their names in the API, in the order in which they are listed.
-const KIND_NAMES: [(FindingKind, &str); 16] = [
+const KIND_NAMES: [(FindingKind, &str); 14] = [
     (FindingKind::Certificate, "certificate"),
     (FindingKind::Authority, "authority"),
     (FindingKind::Backup, "backup"),
@@ -68,8 +66,6 @@ const KIND_NAMES: [(FindingKind, &str); 16] = [
     (FindingKind::Quota, "quota"),
     (FindingKind::NoAdmin, "no-admin"),
     (FindingKind::NoRoot, "no-root"),
-    (FindingKind::Uncertified, "uncertified"),
-    (FindingKind::Unended, "unended"),
     (FindingKind::NoSpare, "no-spare"),
     (FindingKind::Bundle, "bundle"),
     (FindingKind::Held, "held"),

@@ -276,7 +276,8 @@ impl<E: Env> Service<E> {
     fn ended_admin_finding(&self, room: &SurveyedRoom, working: &[Handle]) -> Outcome<Option<Finding>> {
         let members = self.shards().group(room.shard)?.view(|machine| machine.members(room.id, None, usize::MAX));
         let is_protected = room.row.policy.is_some_and(|policy| policy.encrypt || policy.sign);
-        let ended = members.iter().find(|(user, member)| member.role() == RoomRole::Admin && !working.contains(user));
+        let is_admin = |member| unibus_machine::effective_role(member) == Some(RoomRole::Admin);
+        let ended = members.iter().find(|(user, member)| is_admin(member) && !working.contains(user));
         let Some((user, _)) = ended.filter(|_| is_protected) else { return Ok(None) };
 
         let subject = &room.row.subject;
@@ -287,7 +288,7 @@ impl<E: Env> Service<E> {
         };
         let problem = format!("room {subject} still has the admin {user}, {condition}");
         let remedy = format!("{} runs `unibusctl {command}`", working[0]);
-        Ok(Some(room.finding(FindingKind::Unended, problem, remedy)))
+        Ok(Some(room.finding(FindingKind::NoAdmin, problem, remedy)))
     }
 
     /// Reports a room's schedules that are suspended, or will be suspended when they are due. Returns one finding per
@@ -370,38 +371,24 @@ impl<E: Env> Service<E> {
         Some(room.consumer_finding(&todo.consumer, FindingKind::NoWorker, &predicate, remedy))
     }
 
+    /// Reports the active users whom the access log lacks, such as an admin whom the local socket has added.
     async fn survey_users(&self, survey: &mut Survey) {
         let meta = self.shards().meta();
         let mut after: Option<Handle> = None;
-        while meta.view(|machine| machine.root()).is_some() {
+        while meta.view(|machine| machine.access_head()).is_some() {
             let users = meta.view(|machine| machine.users(after.as_ref(), SCAN_BATCH_SIZE));
             after = users.last().and_then(|user| user.handle.parse().ok());
             if after.is_none() {
                 return;
             }
             survey.examined_objects += users.len() as u64;
-            for user in users {
-                survey.add(meta.view(|machine| machine.missing_certificate(&user)).map(|missing| Finding {
-                    kind: FindingKind::Uncertified,
+            for user in users.into_iter().filter(|user| user.status() == UserStatus::Active) {
+                let is_logged = meta.view(|machine| machine.is_in_access_log(&user));
+                survey.add((!is_logged).then(|| Finding {
+                    kind: FindingKind::NoRoot,
                     audience: Visibility::AdminsOnly,
-                    problem: format!("the key or the rights of user {} are not certified", missing.user),
-                    remedy: format!(
-                        "a certified admin runs `unibusctl trust init --user {}`, and compares the fingerprint",
-                        missing.user
-                    ),
-                    object: missing.user,
-                }));
-                survey.add(self.lacks_key_end(&user).then(|| Finding {
-                    kind: FindingKind::Unended,
-                    audience: Visibility::AdminsOnly,
-                    problem: format!(
-                        "user {} has lost a key, a device, a right or their access, but only the nodes enforce that",
-                        user.handle
-                    ),
-                    remedy: format!(
-                        "the root, or an admin whom that user has not certified, runs `unibusctl trust init --user {}`",
-                        user.handle
-                    ),
+                    problem: format!("user {} is not in the access log, so clients refuse that key", user.handle),
+                    remedy: "an admin who is in the log, or the root, runs `unibusctl trust init`".into(),
                     object: user.handle,
                 }));
             }

@@ -127,6 +127,7 @@ impl<E: Env> Service<E> {
             node_id: self.node().0,
             problems,
             policy: self.shards().meta().view(|machine| machine.cluster()?.policy),
+            is_closed: self.is_closed(),
         }
     }
 

@@ -53,7 +53,7 @@ impl<E: Env> Service<E> {
             };
             self.shards().propose_and_see(GroupId::META, Command::ClusterFound(found)).await.map_err(failed)?;
             if self.is_first_admin_pending(&principal) {
-                self.write_fences_and_confirm(&principal).await;
+                self.write_fences_and_confirm(std::slice::from_ref(&principal)).await;
             }
         }
         // After a crash, the leader of meta tells the shards.

@@ -10,7 +10,7 @@ use unibus_proto::id::{DeviceId, GroupId, Handle, NodeId};
 use unibus_proto::limits::TOKEN_LIFETIME_MAX;
 use unibus_proto::reason::credentials::user_revoked;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{DeviceBundle, Signed, Token, TokenClaims, UserRole, UserStatus, WhoAmIResponse};
+use unibus_proto::v1::{DeviceBundle, Signed, Token, TokenClaims, User, UserRole, UserStatus, WhoAmIResponse};
 use unibus_raft_store::env::Env;
 
 use crate::service::{Failure, Outcome, Service};
@@ -230,32 +230,38 @@ impl<E: Env> Service<E> {
         user: &Handle,
         device: DeviceId,
     ) -> Outcome<UserRole> {
-        let role = self.require_active_user_locally(user)?;
+        let row = self.require_active_user_locally(user)?;
         let bundle: DeviceBundle = self.device_bundle(user, device)?.decode_unverified()?;
+        // The replica of the user's shard may not know a new key yet.
+        if bundle.user_key_fingerprint != sha256(&row.user_key)[..] {
+            return Err(unlisted_device(user, device));
+        }
         self.check_device_expiry(&bundle)?;
-        Ok(role)
+        Ok(row.role())
     }
 
-    /// Returns a user's cluster role from this node's replica, and fails unless the user is active.
-    pub(super) fn require_active_user_locally(&self, user: &Handle) -> Outcome<UserRole> {
+    /// Returns a user from this node's replica, and fails unless the user is active.
+    pub(super) fn require_active_user_locally(&self, user: &Handle) -> Outcome<User> {
         let row = self.shards().meta().view(|machine| machine.user(user));
         let row =
             row.ok_or_else(|| Failure::unauthenticated(format!("user {user} is unknown; ask an admin to add it")))?;
         if row.status() != UserStatus::Active {
             return Err(Failure::forbidden(format!("{}; an admin can reinstate it", user_revoked(user))));
         }
-        Ok(row.role())
+        Ok(row)
     }
 
     /// Returns the signed public keys of an active device, from the local replica. Fails if the device is not on the
-    /// user's list.
+    /// user's list, or if the access log has ended it.
     pub(in crate::service) fn device_bundle(&self, user: &Handle, device: DeviceId) -> Outcome<Signed> {
         let shard = self.shards().group(self.shards().of_user(user))?;
-        shard.view(|machine| machine.device(user, device)).ok_or_else(|| {
-            Failure::unauthenticated(format!(
-                "device {device} is not, or is no longer, on the device list of user {user}; sign in again"
-            ))
-        })
+        let bundle = shard.view(|machine| machine.device(user, device));
+        bundle.filter(|_| !self.has_device_ended(user, device)).ok_or_else(|| unlisted_device(user, device))
+    }
+
+    /// Returns whether the access log or an opening has ended a device, whatever its user's list says.
+    pub(in crate::service) fn has_device_ended(&self, user: &Handle, device: DeviceId) -> bool {
+        self.shards().meta().view(|machine| machine.has_device_ended(user, device))
     }
 
     async fn verify_token(&self, token: &[u8]) -> Outcome<VerifiedToken> {
@@ -331,6 +337,12 @@ impl<E: Env> Service<E> {
     fn lock_token_cache(&self) -> parking_lot::MutexGuard<'_, TokenCache> {
         self.inner.tokens.lock()
     }
+}
+
+fn unlisted_device(user: &Handle, device: DeviceId) -> Failure {
+    Failure::unauthenticated(format!(
+        "device {device} is not, or is no longer, on the device list of user {user}; sign in again"
+    ))
 }
 
 /// Parses the user and the device that a sign-in token's claims name.

@@ -5,11 +5,12 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::log::{DeviceListPut, UserAttach, proposal::Command, reply::Reply};
 use unibus_proto::peer::GroupPosition;
+use unibus_proto::principal::Principal;
 use unibus_proto::reason::credentials::{DEVICE_ENDED, SIGN_IN_DEVICE};
 use unibus_proto::row::DeviceListRow;
 use unibus_proto::v1::{
-    DeviceEnd, DeviceList, EndedDevice, GetDeviceListRequest, GetDeviceListResponse, KeyChange,
-    PublishDeviceListRequest, PublishDeviceListResponse, Signed, User,
+    DeviceEnd, DeviceList, EndedDevice, GetDeviceListRequest, GetDeviceListResponse, PublishDeviceListRequest,
+    PublishDeviceListResponse, Signed, User,
 };
 use unibus_raft_store::env::Env;
 
@@ -63,7 +64,7 @@ impl<E: Env> Service<E> {
     }
 
     /// Returns the user's revoked and retired devices, from the local replica.
-    pub(super) fn ended_devices(&self, user: &Handle) -> Vec<EndedDevice> {
+    pub(in crate::service) fn ended_devices(&self, user: &Handle) -> Vec<EndedDevice> {
         let shard = self.shards().group(self.shards().of_user(user));
         let signed = shard.ok().and_then(|shard| shard.view(|machine| machine.devices(user))?.device_list);
         signed.and_then(|signed| signed.decode_unverified::<DeviceList>().ok()).unwrap_or_default().ended
@@ -72,25 +73,22 @@ impl<E: Env> Service<E> {
     /// Builds the failure for a sign-in by a device that is not on its user's device list. The message says whether the
     /// device was revoked, retired or never listed.
     pub(in crate::service) fn inactive_device_failure(&self, user: &Handle, device: DeviceId) -> Failure {
-        let ended = self.ended_devices(user);
-        let replaced = self.require_local_user(user).ok().filter(|user| user.key_change.is_some());
-        let message = match ended.iter().find(|ended| ended.device_id == device.0[..]).map(EndedDevice::reason) {
-            Some(DeviceEnd::Revoked) => {
-                format!("{SIGN_IN_DEVICE} {device} of user {user} was revoked{DEVICE_ENDED}")
-            }
+        let listed = self.ended_devices(user).into_iter().find(|ended| ended.device_id == device.0[..]);
+        let end = self.has_device_ended(user, device).then_some(DeviceEnd::Revoked).or(listed.map(|it| it.reason()));
+        let access = self.shards().meta().view(|machine| machine.access(&Principal::User(user.clone())));
+        let message = match end {
+            Some(DeviceEnd::Revoked) => format!("{SIGN_IN_DEVICE} {device} of user {user} was revoked{DEVICE_ENDED}"),
             Some(_) => format!("{SIGN_IN_DEVICE} {device} of user {user} was retired{DEVICE_ENDED}"),
-            None => match replaced {
-                Some(owner) => {
-                    format!(
-                        "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}: {}",
-                        explain_key_change(&owner)
-                    )
-                }
-                None => format!(
-                    "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}; publish a device list that \
-                     includes it, or send the user's first device list with the sign-in"
-                ),
-            },
+            // The shards are told a key only if it has replaced another.
+            None if !access.user_key.is_empty() => format!(
+                "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}: an admin has replaced this user's \
+                 key, and older identity files can no longer sign in; on the machine that has the new identity, create \
+                 an identity file for this machine: unibusctl device add --out FILE"
+            ),
+            None => format!(
+                "{SIGN_IN_DEVICE} {device} is not on the device list of user {user}; publish a device list that \
+                 includes it, or send the user's first device list with the sign-in"
+            ),
         };
         Failure::new(ErrorCode::DeviceNotFound, message)
     }
@@ -106,6 +104,7 @@ impl<E: Env> Service<E> {
         let user_key = self.require_local_user(user)?.user_key;
         let put = DeviceListPut { device_list: Some(list.clone()), bundles: bundles.to_vec() };
         self.check_device_list(user, &user_key, &put)?;
+        self.check_revocations_are_logged(user, &list.decode_unverified()?).await?;
         let shard = self.shards().of_user(user);
         let is_attached = self.shards().group(shard)?.view(|machine| machine.devices(user)).is_some();
         if !is_attached {
@@ -134,6 +133,29 @@ impl<E: Env> Service<E> {
         }
     }
 
+    /// Fails with `VERSION_SKEW` if a list revokes a device that the access log has not ended, because other devices
+    /// would not learn of that end. A user whom the log lacks has nothing to end there.
+    async fn check_revocations_are_logged(&self, user: &Handle, list: &DeviceList) -> Outcome<()> {
+        let find_unlogged = || {
+            let row = self.require_local_user(user).ok()?;
+            self.shards().meta().view(|machine| machine.is_in_access_log(&row)).then_some(())?;
+            let stored = self.ended_devices(user);
+            let revoked = list.ended.iter().filter(|it| it.reason() == DeviceEnd::Revoked && !stored.contains(it));
+            let mut devices = revoked.filter_map(|ended| DeviceId::from_bytes(&ended.device_id).ok());
+            devices.find(|device| !self.has_device_ended(user, *device))
+        };
+        if find_unlogged().is_none() {
+            return Ok(());
+        }
+        self.shards().barriers([GroupId::META, self.shards().of_user(user)]).await?;
+        let Some(device) = find_unlogged() else { return Ok(()) };
+        let message = format!(
+            "revoke device {device} of {user}: the access log has not ended it; upgrade this program's unibus SDK, or \
+             unibusctl, to the version of the nodes, and revoke the device again"
+        );
+        Err(Failure::new(ErrorCode::VersionSkew, message))
+    }
+
     /// Returns a user from this node's copy of the cluster's metadata, or fails with `UserNotFound`.
     pub(in crate::service) fn require_local_user(&self, user: &Handle) -> Outcome<User> {
         let row = self.shards().meta().view(|machine| machine.user(user));
@@ -141,16 +163,4 @@ impl<E: Env> Service<E> {
             Failure::new(ErrorCode::UserNotFound, format!("user {user}: not found; ask an admin to add it"))
         })
     }
-}
-
-/// Returns the part of an error message that explains that the user's key was replaced, so that older devices cannot
-/// sign in.
-fn explain_key_change(user: &User) -> String {
-    let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref());
-    let change: KeyChange = change.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
-    format!(
-        "{} has replaced this user's key, and older identity files can no longer sign in; on the machine that has the \
-         new identity, create an identity file for this machine: unibusctl device add --out FILE",
-        change.actor_user
-    )
 }

@@ -44,7 +44,7 @@ impl<E: Env> Service<E> {
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;
         match reply {
             // Also when nothing changed: the earlier change may not hold everywhere yet.
-            Reply::Grants(reply) => Ok((reply.grants, self.write_fences_and_confirm(&principal).await)),
+            Reply::Grants(reply) => Ok((reply.grants, self.write_fences_and_confirm(&[principal]).await)),
             other => Err(unexpected_reply("grants", &other)),
         }
     }

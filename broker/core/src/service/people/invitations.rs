@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
@@ -11,12 +12,13 @@ use unibus_proto::limits::PAGE_DEFAULT;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw, InviteeSet, proposal::Command};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{
-    AcceptInvitationRequest, AcceptInvitationResponse, CreateInvitationRequest, CreateInvitationResponse, DeviceBundle,
-    GetInvitationRequest, GetInvitationResponse, Invitation, ListInvitationsRequest, ListInvitationsResponse,
-    RoomInvitation, RoomInvitationProof, RosterHead, Signed, StoredInvitation, WithdrawInvitationRequest,
-    WithdrawInvitationResponse,
+    AcceptInvitationRequest, AcceptInvitationResponse, AccessRecord, CreateInvitationRequest, CreateInvitationResponse,
+    DeviceBundle, GetInvitationRequest, GetInvitationResponse, Invitation, ListInvitationsRequest,
+    ListInvitationsResponse, RoomInvitation, RoomInvitationProof, RosterHead, Signed, StoredInvitation,
+    WithdrawInvitationRequest, WithdrawInvitationResponse,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::access::Head;
 use unibus_trust::verify_invitation;
 
 use crate::service::permit::{Action, Permit, RoomLookup};
@@ -38,7 +40,7 @@ impl<E: Env> Service<E> {
         const STEP: &str = "invite a user";
         let admin = self.admin_permit(caller, STEP).await?;
         let (_, device) = caller.user()?;
-        let CreateInvitationRequest { request_id, invitation, actor: proof } = request;
+        let CreateInvitationRequest { request_id, invitation, actor: proof, record } = request;
         check::parse_request_id(&request_id)?;
         let signed = check::require_signed("invitation", &invitation)?;
         let cluster = self.inner.parts.identity.cluster;
@@ -48,8 +50,13 @@ impl<E: Env> Service<E> {
         }
         let user = check::parse_handle(&document.user)?;
         let earlier = self.invited_rooms(&user).await?;
-        let put =
-            InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin: self.audit_origin(admin) };
+        let record = parse_record(record)?;
+        if record.is_some() {
+            self.require_access_log_level()?;
+        }
+        self.check_sealing_devices(caller, record.as_slice()).await?;
+        let origin = self.audit_origin(admin);
+        let put = InvitationPut { request_id, invitation, proof, actor: admin.actor(), origin, record };
         self.shards().propose_and_see(GroupId::META, Command::InvitationPut(put)).await?;
         self.record_invitation_in_rooms(&user, earlier).await?;
         Ok(CreateInvitationResponse {})
@@ -113,7 +120,7 @@ impl<E: Env> Service<E> {
         Some(RosterHead { room_id: invitation.room_id, height: row.roster_height, hash: row.roster_hash, is_member })
     }
 
-    /// Deletes an unused invitation.
+    /// Deletes an unused invitation, in a cluster whose access log has not begun.
     pub async fn withdraw_invitation(
         &self,
         caller: &Caller,
@@ -135,6 +142,11 @@ impl<E: Env> Service<E> {
     /// Returns the rooms that a user's invitation includes, each with the signed proof of the invitation to that room.
     async fn invited_rooms(&self, user: &Handle) -> Outcome<BTreeMap<RoomId, RoomInvitationProof>> {
         self.shards().barrier(GroupId::META).await?;
+        Ok(self.local_invited_rooms(user))
+    }
+
+    /// Like [`invited_rooms`](Self::invited_rooms), but reads only this node's replica.
+    pub(super) fn local_invited_rooms(&self, user: &Handle) -> BTreeMap<RoomId, RoomInvitationProof> {
         let (row, invitation) = self.shards().meta().view(|machine| machine.invitation(user)).unwrap_or_default();
         let actor = row.actor.unwrap_or_default();
         let with_room = |signed: Signed| {
@@ -145,12 +157,12 @@ impl<E: Env> Service<E> {
                 RoomInvitationProof { invitation: Some(signed), user_key: actor.user_key, bundle: actor.bundle },
             ))
         };
-        Ok(invitation.rooms.into_iter().filter_map(with_room).collect())
+        invitation.rooms.into_iter().filter_map(with_room).collect()
     }
 
     /// Records a user's current invitation in each room that it includes. Removes the invitation from those rooms in
     /// `earlier` that it no longer includes.
-    async fn record_invitation_in_rooms(
+    pub(super) async fn record_invitation_in_rooms(
         &self,
         user: &Handle,
         mut earlier: BTreeMap<RoomId, RoomInvitationProof>,
@@ -189,7 +201,9 @@ impl<E: Env> Service<E> {
         let proof = row.actor.clone().unwrap_or_default();
         let device: DeviceBundle = check::require_signed("bundle", &proof.bundle)?.decode_unverified()?;
         let is_replaced = self.require_local_user(&inviter)?.user_key != proof.user_key;
-        if is_replaced || self.ended_devices(&inviter).iter().any(|ended| ended.device_id == device.device_id) {
+        let has_ended = self.has_device_ended(&inviter, DeviceId::from_bytes(&device.device_id)?)
+            || self.ended_devices(&inviter).iter().any(|ended| ended.device_id == device.device_id);
+        if is_replaced || has_ended {
             let message = format!("the invitation is void: the device of {inviter} that made it has ended");
             return Err(Failure::forbidden(message));
         }
@@ -247,18 +261,36 @@ impl<E: Env> Service<E> {
         Ok(open.collect())
     }
 
-    /// Adds an invited user. Anybody may call this, so only a valid first acceptance costs a log entry.
+    /// Adds an invited user. Anybody may call this, so only a valid first acceptance costs a log entry. If its record
+    /// does not follow the head of the access log, nothing is stored, and the answer names that head.
     pub async fn accept_invitation(&self, request: AcceptInvitationRequest) -> Outcome<AcceptInvitationResponse> {
+        self.check_open().await?;
         let acceptance = check::require_signed("acceptance", &request.acceptance)?;
         self.shards().barrier(GroupId::META).await?;
         let now_ms = self.now_ms();
         let row = self.shards().meta().view(|machine| machine.check_acceptance(acceptance, now_ms))?;
-        if row.acceptance.is_none() {
-            self.check_invitation_after_barrier(&row).await?;
-            let accept = InvitationAccept { acceptance: request.acceptance, origin: self.name_of(self.node()) };
-            self.shards().propose_and_see(GroupId::META, Command::InvitationAccept(accept)).await?;
+        if row.acceptance.is_some() {
+            return Ok(AcceptInvitationResponse::default());
         }
-        Ok(AcceptInvitationResponse {})
+        self.check_invitation_after_barrier(&row).await?;
+
+        let read_head = || self.shards().meta().view(|machine| machine.access_head());
+        let head = read_head();
+        let record = parse_record(request.record)?.filter(|_| head.is_some());
+        if let Some((record, head)) = record.as_ref().zip(head)
+            && Head::sealed_in(record)? != Head::parse(&head)?.next(&record.entry)
+        {
+            return Ok(AcceptInvitationResponse { retry_after: Some(head) });
+        }
+        let accept = InvitationAccept { acceptance: request.acceptance, origin: self.name_of(self.node()), record };
+        match self.shards().propose_and_see(GroupId::META, Command::InvitationAccept(accept)).await {
+            Ok(_) => Ok(AcceptInvitationResponse::default()),
+            Err(failure) if failure.code == ErrorCode::SequenceMismatch => {
+                self.shards().barrier(GroupId::META).await?;
+                Ok(AcceptInvitationResponse { retry_after: Some(read_head().ok_or(failure)?) })
+            }
+            Err(failure) => Err(failure),
+        }
     }
 
     /// Checks that a user has accepted an invitation that includes this room, and returns the room's shard.
@@ -348,6 +380,12 @@ impl<E: Env> Service<E> {
             && self.accepted_invitation_device_id(user) == Some(stand_in_device(&invited.invitation_key))
             && replica.view(|machine| machine.member(room, user)).is_some()
     }
+}
+
+/// Decodes the record of the access log in a request; `None` if the field is empty.
+fn parse_record(encoded: Bytes) -> Outcome<Option<AccessRecord>> {
+    let malformed = |error| Failure::invalid(format!("record: expected an encoded AccessRecord: {error}"));
+    (!encoded.is_empty()).then(|| AccessRecord::decode(encoded).map_err(malformed)).transpose()
 }
 
 /// Parses the handle of the admin who made an invitation.

@@ -1,5 +1,6 @@
-//! The API for users and their devices: sign-ins, keys, grants, invitations and revocations.
+//! The API for users and their devices: sign-ins, the access log, keys, grants, invitations and revocations.
 
+pub(super) mod access;
 pub(super) mod audit;
 pub mod auth;
 mod certificates;
@@ -8,7 +9,6 @@ pub(super) mod devices;
 pub(super) mod fence;
 pub(super) mod grants;
 mod invitations;
-mod key_ends;
 pub(super) mod keys;
 pub(super) mod sign_in;
 pub(super) mod users;

@@ -59,6 +59,7 @@ impl<E: Env> Service<E> {
     /// forwarded to the node that issued the nonce, so that the nonce is used only once; behind a load balancer, that
     /// is often another node. The nonce is consumed even if the sign-in fails.
     pub async fn sign_in(&self, request: SignInRequest) -> Outcome<SignInResponse> {
+        self.check_open().await?;
         let signed_in = match self.challenge_issuer(&request) {
             Some(giver) => self.forward_sign_in(giver, request).await,
             None => self.sign_in_locally(request).await,
@@ -114,7 +115,11 @@ impl<E: Env> Service<E> {
 
     /// Handles a sign-in that another node has forwarded, because this node issued its challenge.
     pub(in crate::service) async fn serve_sign_in(&self, request: SignInRequest) -> Response {
-        self.sign_in_locally(request).await.map_or_else(|failure| to_peer_error_response(&failure), Response::SignedIn)
+        let signed_in = async {
+            self.check_open().await?;
+            self.sign_in_locally(request).await
+        };
+        signed_in.await.map_or_else(|failure| to_peer_error_response(&failure), Response::SignedIn)
     }
 
     async fn sign_in_locally(&self, request: SignInRequest) -> Outcome<SignInResponse> {
@@ -130,6 +135,9 @@ impl<E: Env> Service<E> {
         }
         let (user, device) = self.validate_token_claims(&claims)?;
         self.check_user_may_sign_in(&user).await?;
+        if self.has_device_ended(&user, device) {
+            return Err(self.inactive_device_failure(&user, device));
+        }
         if request.device_list.is_some() && self.device_bundle(&user, device).is_err() {
             self.verify_first_device_list(&user, device, signed, &request)?;
             self.store_first_device_list(&user, &request).await?;
@@ -236,6 +244,7 @@ impl<E: Env> Service<E> {
             topology: self.topology().encode_to_vec().into(),
             feature_level: self.shards().served_level(),
             oldest_client_level: CLIENT_LEVEL,
+            history: self.shards().group(GroupId::META)?.view(|machine| machine.restored_ms()),
         })
     }
 

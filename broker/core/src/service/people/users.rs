@@ -1,20 +1,18 @@
-//! The cluster's users: changed by admins or through the local socket, read linearizably.
+//! The cluster's users, which are read linearizably. The unsigned changes here work only until the access log begins,
+//! except that the local socket can always add an admin.
 
 use bytes::Bytes;
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, Handle};
 use unibus_proto::limits::PROPOSE_PATIENCE;
-use unibus_proto::log::{UserAdd, UserChange, UserRekey, proposal::Command, reply::Reply};
+use unibus_proto::log::{UserAdd, UserChange, proposal::Command, reply::Reply};
 use unibus_proto::principal::Principal;
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
     AddUserRequest, AddUserResponse, DeviceList, GetUserRequest, GetUserResponse, ListUsersRequest, ListUsersResponse,
-    ReinstateUserRequest, RekeyUserRequest, RekeyUserResponse, RevokeUserRequest, SetUserRoleRequest, User, UserRole,
-    UserStatus,
+    ReinstateUserRequest, RevokeUserRequest, SetUserRoleRequest, User, UserRole, UserStatus,
 };
 use unibus_raft_store::env::Env;
-use unibus_trust::verify_key_change;
 
 use crate::service::check::unexpected_reply;
 use crate::service::{Caller, Failure, Outcome, Service, check};
@@ -86,52 +84,6 @@ impl<E: Env> Service<E> {
         self.change_user(caller, "reinstate user", request_id, handle, UserRole::Unspecified, UserStatus::Active).await
     }
 
-    /// Replaces a user's key that was lost or stolen. If the request repeats the user's last change, and that is complete,
-    /// the nodes are only asked to confirm it.
-    pub async fn rekey_user(&self, caller: &Caller, request: RekeyUserRequest) -> Outcome<RekeyUserResponse> {
-        let admin = self.admin_permit(caller, "change the key of a user").await?;
-        let (signer, device) = caller.user().map_err(|_| {
-            Failure::forbidden(
-                "change the key of a user: an admin must sign the change, but requests through the node's local Unix \
-                 socket have no signing key; add an admin with `unibus-node admin add`, and run `unibusctl user \
-                 rekey` as that admin",
-            )
-        })?;
-        check::parse_request_id(&request.request_id)?;
-        let proof =
-            request.change.ok_or_else(|| Failure::invalid("change: not set, expected a signed change of a key"))?;
-        let change = verify_key_change(self.inner.parts.identity.cluster, &proof)?;
-        let handle = check::parse_handle(&change.user)?;
-        self.shards().barrier(GroupId::META).await?;
-        let is_complete = |user: &User| user.key_change.as_ref() == Some(&proof) && user.status() == UserStatus::Active;
-        if let Some(user) = self.require_local_user(&handle).ok().filter(is_complete) {
-            let missing = self.write_fences_and_confirm(&Principal::User(handle)).await;
-            return Ok(RekeyUserResponse { user: Some(user), missing });
-        }
-        if change.actor_user != signer.as_str() || change.actor_device != device.0[..] {
-            return Err(Failure::forbidden(format!(
-                "change: it was signed by {}, expected {signer}",
-                change.actor_user
-            )));
-        }
-        let request_id = request.request_id;
-        let rekey = UserRekey {
-            request_id: request_id.clone(),
-            change: Some(proof),
-            actor: admin.actor(),
-            origin: self.audit_origin(admin),
-        };
-        let UserChangeResult { missing, .. } = self.commit_user_command(Command::UserRekey(rekey)).await?;
-        // The devices of the old key have ended: the user may sign in with the new key.
-        let request_id = reinstate_request_id(&request_id);
-        let answer = self.reinstate_user(caller, ReinstateUserRequest { request_id, handle: change.user }).await;
-        let (user, _) = answer.map_err(|failure| {
-            let what = "the key was changed, but the user stays revoked until `unibusctl user reinstate` succeeds";
-            Failure { message: format!("{what}: {}", failure.message), ..failure }
-        })?;
-        Ok(RekeyUserResponse { user: Some(user), missing })
-    }
-
     /// Fails while the user's shard still lists the devices of a replaced user key, because reinstating the user would
     /// let those devices sign in again.
     async fn check_old_devices_removed(&self, handle: &Handle) -> Outcome<()> {
@@ -148,7 +100,7 @@ impl<E: Env> Service<E> {
                 return Ok(());
             }
             if !is_last {
-                self.write_fences_and_confirm(&Principal::User(handle.clone())).await;
+                self.write_fences_and_confirm(&[Principal::User(handle.clone())]).await;
             }
         }
         let message = format!(
@@ -178,7 +130,7 @@ impl<E: Env> Service<E> {
 
     async fn commit_user_command(&self, command: Command) -> Outcome<UserChangeResult> {
         // An earlier change may not hold everywhere yet, and a retry reports that.
-        let asks_again = matches!(command, Command::UserChange(_) | Command::UserRekey(_));
+        let asks_again = matches!(command, Command::UserChange(_));
         let (index, reply) = self.shards().propose(GroupId::META, command).await?;
         self.shards().wait_applied(GroupId::META, index, PROPOSE_PATIENCE).await?;
         match reply {
@@ -186,18 +138,13 @@ impl<E: Env> Service<E> {
                 let user = reply.user.unwrap_or_default();
                 let missing = match reply.access_version {
                     0 if !asks_again => Vec::new(),
-                    _ => self.write_fences_and_confirm(&Principal::User(user.handle.parse()?)).await,
+                    _ => self.write_fences_and_confirm(&[Principal::User(user.handle.parse()?)]).await,
                 };
                 Ok(UserChangeResult { index, user, created: reply.created, missing })
             }
             other => Err(unexpected_reply("user", &other)),
         }
     }
-}
-
-/// Derives the request id for the reinstatement that follows a key change. Each retry of the request gets the same id.
-fn reinstate_request_id(request_id: &[u8]) -> Bytes {
-    Bytes::copy_from_slice(&sha256(&[request_id, b"reinstate"].concat())[..16])
 }
 
 /// The result of adding or changing a user.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use prost::Message;
+use unibus_machine::effective_role;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::CLIENT_LEVEL;
 use unibus_proto::id::{DeviceId, GroupId, Handle};
@@ -13,7 +14,7 @@ use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{
     AddWrapsRequest, AddWrapsResponse, AudienceMember, DeviceName, GetAudienceRequest, GetAudienceResponse,
     GetKeyringRequest, GetKeyringResponse, Keyring, ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest,
-    PutKeyringResponse, StoredKeyring, Wrap,
+    PutKeyringResponse, StoredKeyring, UserStatus, Wrap,
 };
 use unibus_raft_store::env::Env;
 use unibus_trust::verify_keyring;
@@ -33,7 +34,7 @@ impl<E: Env> Service<E> {
         let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
         let (permit, users) = self.members_page_after_barriers(caller, &wanted, after.as_ref()).await?;
 
-        let mut members = users.iter().map(|user| self.audience_member(user)).collect::<Outcome<Vec<_>>>()?;
+        let mut members = users.iter().map(|user| self.audience_member(&permit, user)).collect::<Outcome<Vec<_>>>()?;
         let is_more = check::truncate_to_page(&mut members, AUDIENCE_PAGE_SIZE, Message::encoded_len);
         let next_page_token = if is_more { users[members.len() - 1].to_string() } else { String::new() };
         let roster = match after {
@@ -100,8 +101,15 @@ impl<E: Env> Service<E> {
         Ok((permit, users))
     }
 
-    fn audience_member(&self, user: &Handle) -> Outcome<AudienceMember> {
-        Ok(AudienceMember { user: Some(self.require_local_user(user)?), devices: Some(self.local_device_list(user)?) })
+    /// Describes a member to a publisher. A member whose removal a restore has lost is still in the signed roster, and
+    /// is reported as revoked, so that it is given no keys.
+    fn audience_member(&self, permit: &Permit, user: &Handle) -> Outcome<AudienceMember> {
+        let mut about = self.require_local_user(user)?;
+        let member = self.shards().group(permit.shard)?.view(|machine| machine.member(permit.room, user));
+        if member.is_some_and(|member| effective_role(&member).is_none()) {
+            about.set_status(UserStatus::Revoked);
+        }
+        Ok(AudienceMember { user: Some(about), devices: Some(self.local_device_list(user)?) })
     }
 
     /// Stores a keyring of the caller's device: the secret that protects its session keys in a room, encrypted for each
@@ -151,8 +159,7 @@ impl<E: Env> Service<E> {
             readers.push((check::parse_handle(&to.user)?, DeviceId::from_bytes(&to.device_id)?));
         }
         let is_known = |(user, device): &(Handle, DeviceId)| {
-            let home = self.shards().group(self.shards().of_user(user));
-            home.is_ok_and(|home| home.view(|machine| machine.device(user, *device)).is_some())
+            self.device_bundle(user, *device).is_ok()
                 || self.require_local_user(user).is_ok_and(|user| stand_in_device(&user.user_key) == *device)
                 || self.is_open_invitation(permit, user, *device)
         };
@@ -247,11 +254,10 @@ fn refuse_older_client(caller: &Caller, found: GetKeyringResponse) -> Outcome<Ge
 /// Fails with `VERSION_SKEW` if the caller's client is below the level that a room needs. Clients show the message,
 /// and neither retry the call nor wait for a key.
 pub(super) fn require_client_level(caller: &Caller, expected: u32) -> Outcome<()> {
-    let found = caller.client_level();
-    if found >= expected {
+    let Caller::User { handle: user, device, client_level: found, .. } = caller else { return Ok(()) };
+    if *found >= expected {
         return Ok(());
     }
-    let (user, device) = caller.user()?;
     let message = format!(
         "read an encrypted or signed room: device {device} of {user} has signed in with a client of level \
          {found}, expected {expected}; upgrade this program's unibus SDK, or unibusctl, to the version of the nodes"

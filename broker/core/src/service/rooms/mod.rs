@@ -3,6 +3,7 @@
 
 mod consumer_access;
 pub(super) mod consumers;
+mod creations;
 pub(super) mod directory;
 mod entry_keys;
 pub(super) mod ephemeral;
@@ -27,7 +28,7 @@ pub(super) mod workers;
 use std::time::Duration;
 
 use prost::Message;
-use unibus_machine::verify_roster;
+use unibus_machine::{effective_role, verify_roster};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
@@ -45,7 +46,7 @@ use unibus_raft_store::env::Env;
 use unibus_trust::{Creation, RosterCheck, uses_keyrings, verify_create, verify_spare_admin};
 
 use super::check::unexpected_reply;
-use super::permit::{Action, Permit, RoomLookup};
+use super::permit::{Action, AdminPermit, Permit, RoomLookup};
 use super::{Caller, Failure, Outcome, Service, check};
 
 /// Maximum number of subjects that one listing call examines. Its page may then be shorter than requested, and the page
@@ -149,7 +150,7 @@ impl<E: Env> Service<E> {
         Ok(row.subject.parse()?)
     }
 
-    /// Lists a page of a room's members.
+    /// Lists a page of a room's members, with the roles that remain to them after a restore's bars.
     pub async fn list_members(&self, caller: &Caller, request: ListMembersRequest) -> Outcome<ListMembersResponse> {
         let size = check::resolve_page_size("page_size", request.page_size)?;
         let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
@@ -158,13 +159,15 @@ impl<E: Env> Service<E> {
         let mut page = shard.view(|machine| machine.members(permit.room, after.as_ref(), size + 1));
         let is_more = check::truncate_to_page(&mut page, size, |(_, row)| row.encoded_len());
         let next_page_token = page.last().filter(|_| is_more).map_or(String::new(), |(last, _)| last.to_string());
-        let member = |(user, row): (Handle, unibus_proto::row::MemberRow)| RoomMember {
-            user: user.to_string(),
-            role: row.role,
-            key_fingerprint: row.key_fingerprint,
-            since_sequence: row.since_sequence,
+        let member = |(user, row): (Handle, unibus_proto::row::MemberRow)| {
+            Some(RoomMember {
+                user: user.to_string(),
+                role: effective_role(&row)?.into(),
+                key_fingerprint: row.key_fingerprint,
+                since_sequence: row.since_sequence,
+            })
         };
-        Ok(ListMembersResponse { members: page.into_iter().map(member).collect(), next_page_token })
+        Ok(ListMembersResponse { members: page.into_iter().filter_map(member).collect(), next_page_token })
     }
 
     /// Reads a page of a room's roster, the signed history of its members and settings. It also works for a removed
@@ -177,6 +180,19 @@ impl<E: Env> Service<E> {
             Err(failure) => self.removed_room_permit(caller.user()?.0, &wanted).ok_or(failure)?,
         };
         self.roster_page(caller, &permit, request.from_height, request.from_epoch, size)
+    }
+
+    /// Reads a page of the roster of any room, for the opening of a closed cluster.
+    pub(super) async fn read_any_roster(
+        &self,
+        admin: AdminPermit<'_>,
+        request: ReadRosterRequest,
+    ) -> Outcome<ReadRosterResponse> {
+        let size = check::resolve_page_size("page_size", request.page_size)?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        self.shards().barriers(self.shards().ids()).await?;
+        let permit = self.roster_permit(admin, &wanted).ok_or_else(|| wanted.not_found())?;
+        self.roster_page(&Caller::Local, &permit, request.from_height, request.from_epoch, size)
     }
 
     /// Returns a page of a room's signed membership events and of its key rotations (epoch bumps), from the local
@@ -200,8 +216,12 @@ impl<E: Env> Service<E> {
         let has_more_bumps = check::truncate_to_page(&mut bumps, size, Message::encoded_len);
         let is_complete = !has_more_entries && !has_more_bumps;
         let history = self.history_id_of(permit.shard)?;
-        let key_ends = self.shards().meta().view(|machine| machine.root()).map_or(0, |root| root.key_ends);
-        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings: uses_keyrings(&permit.row), history, key_ends })
+        let (key_ends, access) = self
+            .shards()
+            .meta()
+            .view(|machine| (machine.certificate_root().map_or(0, |root| root.key_ends), machine.access_head()));
+        let keyrings = uses_keyrings(&permit.row);
+        Ok(ReadRosterResponse { entries, bumps, is_complete, keyrings, history, key_ends, access })
     }
 
     /// Appends a signed change of members or settings to a room's roster, the history of such changes.

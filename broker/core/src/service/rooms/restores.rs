@@ -7,13 +7,12 @@ use unibus_machine::Machine;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
-use unibus_proto::log::{ConsumerRestore, RestoreNoticePut, RoomRestore, proposal::Command};
+use unibus_proto::log::{ConsumerRestore, RoomRestore, proposal::Command};
 use unibus_proto::position::DatedHistory;
 use unibus_proto::v1::restore_room_request::Step;
 use unibus_proto::v1::{
-    FindCutRequest, FindCutResponse, ListRestoresResponse, PublishRequest, PutRestoreNoticeRequest,
-    PutRestoreNoticeResponse, RestoreConsumerRequest, RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse,
-    RoomCopy,
+    FindCutRequest, FindCutResponse, ListRestoresResponse, PublishRequest, RestoreConsumerRequest,
+    RestoreConsumerResponse, RestoreRoomRequest, RestoreRoomResponse, RoomCopy,
 };
 use unibus_raft_store::env::Env;
 use unibus_trust::mutants;
@@ -21,11 +20,6 @@ use unibus_trust::mutants;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
-/// Maximum number of signatures on the notice that announces a cluster restore. Each client CA signs it, and a cluster
-/// has at most two, while one replaces the other.
-const SIGNATURES_MAX: usize = 2;
-/// Size of the longest ECDSA signature with P-256 in ASN.1.
-const SIGNATURE_BYTES_MAX: usize = 72;
 /// Retry delay for a publisher whose room is being filled from a backup. Most copies take a few seconds.
 const COPY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -185,29 +179,5 @@ impl<E: Env> Service<E> {
             history: machine.restored_ms(),
             notices: machine.restore_notices(),
         }))
-    }
-
-    /// Stores the signed notice that tells clients that the cluster was restored from a backup.
-    pub async fn put_restore_notice(
-        &self,
-        caller: &Caller,
-        PutRestoreNoticeRequest { notice }: PutRestoreNoticeRequest,
-    ) -> Outcome<PutRestoreNoticeResponse> {
-        let admin = self.admin_permit(caller, "store the notice of a restore").await?;
-        let signatures = notice.as_ref().map_or(&[][..], |notice| &notice.signatures);
-        let is_too_long = signatures.iter().any(|signature| signature.len() > SIGNATURE_BYTES_MAX);
-        if !(1..=SIGNATURES_MAX).contains(&signatures.len()) || is_too_long {
-            return Err(Failure::invalid(format!(
-                "restore notice: found {} signatures, expected 1 to {SIGNATURES_MAX} of at most {SIGNATURE_BYTES_MAX} bytes \
-                 each; make the notice with `unibusctl cert sign-restore`",
-                signatures.len()
-            )));
-        }
-        if self.list_restores().await?.history == 0 {
-            return Err(Failure::invalid("restore notice: the cluster has recorded no restore, so it needs no notice"));
-        }
-        let put = RestoreNoticePut { notice, actor: admin.actor(), origin: self.audit_origin(admin) };
-        self.shards().propose(GroupId::META, Command::RestoreNoticePut(put)).await?;
-        Ok(PutRestoreNoticeResponse {})
     }
 }

@@ -249,6 +249,7 @@ impl<E: Env> Service<E> {
                     let members = replica.view(|machine| machine.members(room, None, ROOM_MEMBERS_MAX as usize));
                     members
                         .iter()
+                        .filter(|(_, member)| unibus_machine::effective_role(member).is_some())
                         .filter_map(|(user, member)| Some((member.since_sequence, self.local_wrap_recipients(user)?)))
                         .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
                         .collect::<Vec<_>>()
@@ -281,7 +282,8 @@ impl<E: Env> Service<E> {
         }
         let bundles = devices.bundles.iter().filter_map(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
         let live = bundles.filter(|bundle| !self.has_device_expired(bundle.expires_ms));
-        Some(live.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok()).collect())
+        let ids = live.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok());
+        Some(ids.filter(|device| !self.has_device_ended(user, *device)).collect())
     }
 }
 

@@ -2,6 +2,7 @@
 //! rooms that have no working admin.
 
 use prost::Message;
+use unibus_machine::effective_role;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, GroupId, Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
@@ -70,7 +71,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<Option<Dependency>> {
         let room = permit.room;
         let replica = self.shards().group(permit.shard)?;
-        let member = replica.view(|machine| machine.member(room, user));
+        let member = replica.view(|machine| machine.member(room, user)).filter(|it| effective_role(it).is_some());
         let consumers = if sees_consumers { replica.view(|machine| machine.consumers(room, user)) } else { Vec::new() };
         let mut schedules = replica.view(|machine| machine.schedules(room));
         schedules.retain(|entry| entry.user == user.as_str());
@@ -85,7 +86,7 @@ impl<E: Env> Service<E> {
             && replica.view(|machine| machine.closed_messages(room, user.as_str())) > 0;
         Ok(Some(Dependency {
             subject: permit.row.subject.clone(),
-            role: member.as_ref().map_or(0, |member| member.role),
+            role: member.as_ref().and_then(effective_role).map_or(0, i32::from),
             has_earlier_key: member.is_some_and(|member| member.key_fingerprint != key[..]),
             is_encrypted: permit.row.policy.is_some_and(|policy| policy.encrypt),
             other_admins: admins.iter().filter(|admin| *admin != user).map(Handle::to_string).collect(),

@@ -67,7 +67,8 @@ impl<E: Env> Service<E> {
         let creator = self.shards().meta().view(|machine| machine.directory(room))?.creator;
         let permit = self.operator_permit(admin, &RoomLookup::Id(room))?;
         let members = self.shards().group(permit.shard).ok()?.view(|machine| machine.members(room, None, usize::MAX));
-        let admins = members.iter().filter(|(_, member)| member.role() == RoomRole::Admin);
+        let admins =
+            members.iter().filter(|(_, member)| unibus_machine::effective_role(member) == Some(RoomRole::Admin));
         let admins = admins.map(|(admin, _)| admin.to_string()).collect();
         Some(RoomUsage { room: Some(self.describe_room(&permit)), admins, creator })
     }
