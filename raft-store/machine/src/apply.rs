@@ -20,6 +20,7 @@ use crate::event::{Applied, Entry};
 use crate::expiry;
 use crate::invariants;
 use crate::limits::Limits;
+use crate::meta::access_log;
 use crate::meta::certificate;
 use crate::meta::cluster;
 use crate::meta::device;
@@ -29,6 +30,7 @@ use crate::meta::invitation;
 use crate::meta::key_end;
 use crate::meta::node;
 use crate::meta::oldest_client;
+use crate::meta::opening;
 use crate::meta::policy;
 use crate::meta::quota;
 use crate::meta::recovery;
@@ -142,6 +144,7 @@ impl Machine {
 pub(crate) fn dispatch_command(step: &mut Step<'_>, command: Option<Command>) -> Result<CommandReply, Reject> {
     let command = command.ok_or_else(|| invalid("proposal without a command, or of a kind unknown to this version"))?;
     check_command_fits_group(step.group_id, &command)?;
+    access_log::check_change_is_signed(step.rows, &command)?;
     match command {
         Command::ClusterInit(init) => cluster::init_cluster(step, init),
         Command::UserAdd(add) => user::add_user(step, add),
@@ -152,6 +155,11 @@ pub(crate) fn dispatch_command(step: &mut Step<'_>, command: Option<Command>) ->
         Command::OlderClientSeen(seen) => oldest_client::record_older_client(step, &seen),
         Command::CertificatePut(put) => certificate::put_certificate(step, &put),
         Command::KeyEndPut(put) => key_end::put_key_end(step, &put),
+        Command::AccessAppend(append) => access_log::append_records(step, &append),
+        Command::AccessEnforce(enforce) => opening::enforce_losses(step, &enforce),
+        Command::DeviceListRestore(restore) => device::restore_device_list(step, restore),
+        Command::MemberBar(bar) => room::bar::bar_member(step, &bar),
+        Command::ClusterOpen(open) => opening::open_group(step, &open),
         Command::BackupStored(stored) => cluster::record_backup(step, stored),
         Command::QuotaSet(set) => quota::set_quota(step, &set),
         Command::InvitationPut(put) => invitation::put_invitation(step, &put),
@@ -236,6 +244,11 @@ fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Rej
         Command::OlderClientSeen(_) => ("OlderClientSeen", GroupKind::Meta),
         Command::CertificatePut(_) => ("CertificatePut", GroupKind::Meta),
         Command::KeyEndPut(_) => ("KeyEndPut", GroupKind::Meta),
+        Command::AccessAppend(_) => ("AccessAppend", GroupKind::Meta),
+        Command::AccessEnforce(_) => ("AccessEnforce", GroupKind::Meta),
+        Command::DeviceListRestore(_) => ("DeviceListRestore", GroupKind::Shard),
+        Command::MemberBar(_) => ("MemberBar", GroupKind::Shard),
+        Command::ClusterOpen(_) => ("ClusterOpen", GroupKind::Any),
         Command::BackupStored(_) => ("BackupStored", GroupKind::Meta),
         Command::QuotaSet(_) => ("QuotaSet", GroupKind::Meta),
         Command::InvitationPut(_) => ("InvitationPut", GroupKind::Meta),

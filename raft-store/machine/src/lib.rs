@@ -43,7 +43,7 @@
 //!
 //! | Folder | Rules |
 //! |---|---|
-//! | `meta/` | nodes, users, devices, invitations, certificates, grants, the policy, quotas, the room directory and the audit log |
+//! | `meta/` | nodes, the access log, users, devices, invitations, grants, restores, the policy, quotas, the room directory and the audit log |
 //! | `room/` | a room in its shard: members, access, timeline, retention and removal |
 //! | `publish/` | storing messages exactly once |
 //! | `consumer/` | work queues |
@@ -93,6 +93,7 @@ pub use publish::sealed_with;
 pub use publish::signature::not_signed;
 pub use room::access::{AccessTarget, RoomAccess, Rule, Standing, decide, other_key};
 pub use room::action::{Action, Refusal};
+pub use room::bar::effective_role;
 pub use room::capacity::QueueFill;
 pub use room::id_window::id_window_ms;
 pub use room::is_ephemeral;

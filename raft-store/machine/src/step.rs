@@ -62,6 +62,16 @@ impl<'a> Step<'a> {
         self.group.at_ms
     }
 
+    /// Log time of the previous entry, in ms.
+    pub(crate) fn previous_entry_ms(&self) -> u64 {
+        self.before.at_ms
+    }
+
+    /// The leader's clock when it proposed this entry, in ms. It can be earlier than log time.
+    pub(crate) fn proposed_ms(&self) -> u64 {
+        self.proposed_ms
+    }
+
     /// Returns whether this shard's feature level supports keyrings.
     pub(crate) fn has_keyrings_level(&self) -> bool {
         self.group.feature_level >= KEYRINGS_LEVEL

@@ -218,6 +218,12 @@ impl Machine {
         self.rows.scan(&from, &to, limit).iter().filter_map(of).collect()
     }
 
+    /// Returns whether the changed access of a user or cluster role has yet to reach a shard. Call it only on the
+    /// cluster's metadata group.
+    pub fn is_access_pending(&self, principal: &Principal) -> bool {
+        rows::exists(self.rows(), &Key::PendingAccess(&principal.to_string()))
+    }
+
     /// Returns a room's row and the user's rights in it, or `None` if the room does not exist or was removed. Call it
     /// only on a shard.
     pub fn room_access(&self, room: RoomId, user: &Handle) -> Option<(RoomRow, RoomAccess)> {

@@ -26,11 +26,13 @@ use crate::backlog;
 use crate::consumer;
 use crate::e2e::keyring;
 use crate::key::{self, Key, ordinal};
+use crate::meta::access_log;
 use crate::meta::certificate;
 use crate::meta::grant;
 use crate::meta::invitation;
 use crate::meta::node;
 use crate::meta::oldest_client;
+use crate::meta::opening;
 use crate::meta::quota;
 use crate::meta::spare::{is_superseded, spare_holder};
 use crate::meta::user;
@@ -47,7 +49,8 @@ pub(crate) fn check_all_invariants(machine: &Machine) -> Result {
     let rows = machine.rows();
     check_rows_belong_to_group(machine)?;
     check_room_count(machine)?;
-    check_active_admin_exists(rows)?;
+    let was_closed = opening::was_ever_closed(&machine.group_row());
+    check_active_admin_exists(rows, was_closed)?;
     check_node_registry(rows)?;
     check_subjects_match_directory(rows)?;
     check_pending_rooms_are_inactive(rows)?;
@@ -55,7 +58,8 @@ pub(crate) fn check_all_invariants(machine: &Machine) -> Result {
     check_access_rows(rows)?;
     check_audit_chain(machine)?;
     invitation::check_invariants(rows)?;
-    certificate::check_invariants(rows)?;
+    access_log::check_invariants(rows)?;
+    certificate::check_invariants(rows, was_closed)?;
     oldest_client::check_invariants(rows)?;
     quota::check_invariants(rows)?;
     check_each_row::<RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
@@ -120,8 +124,8 @@ fn check_room_count(machine: &Machine) -> Result {
     ensure(found == counted, || format!("{found} rooms, but the group counts {counted}"))
 }
 
-/// Checks that a cluster that has admins has at least one active admin.
-fn check_active_admin_exists(rows: &dyn Rows) -> Result {
+/// Checks that a cluster that has admins has at least one active admin, unless an opening has locked all out.
+fn check_active_admin_exists(rows: &dyn Rows, was_closed: bool) -> Result {
     let (mut admins, mut active) = (0, 0);
     check_each_row::<UserRow>(rows, &[ordinal::USER], |key, row| {
         let user = row.user.ok_or("no user")?;
@@ -130,7 +134,7 @@ fn check_active_admin_exists(rows: &dyn Rows) -> Result {
         active += u64::from(user::is_active_admin(&user));
         Ok(())
     })?;
-    ensure(admins == 0 || active > 0, || format!("{admins} admins, none of them active"))
+    ensure(admins == 0 || active > 0 || was_closed, || format!("{admins} admins, none of them active"))
 }
 
 /// Checks the node registry. Unless it is empty, at least one node remains a member. Names are unique, and a replaced
@@ -242,6 +246,7 @@ fn check_room(rows: &dyn Rows, room: RoomId, row: &RoomRow) -> Result {
         members += 1;
         admins += u32::from(member.role() == RoomRole::Admin);
         ensure(member.role() != RoomRole::Unspecified, || "no role".into())?;
+        ensure(member.barred_to() != RoomRole::Admin, || "its bar lowers nothing".into())?;
         ensure(member.since_sequence < row.next_sequence, || "since a sequence that is yet to come".into())
     })?;
     if closing::is_closed(row) && members < row.members {

@@ -1,21 +1,22 @@
 //! The audit log, which records the commands of admins and their results. The machine writes the audit entry in the
 //! same step that applies the command, so neither happens without the other.
 //!
-//! The entries form a hash chain, so only the oldest one can be deleted. Ordinary users cause entries by removing rooms.
-//! Those are counted separately, and never make the log delete any other entry.
+//! The entries form a hash chain, so only the oldest one can be deleted. Ordinary users cause entries by removing rooms
+//! and revoking devices. Those are counted separately, and never make the log delete any other entry.
 
 use prost::Message;
 use unibus_proto::audit::hash;
 use unibus_proto::log::{
-    CertificatePut, ClusterFound, GrantChange, InvitationPut, InvitationWithdraw, KeyEndPut, NodeAdd, NodeDrain,
-    NodeHeal, NodeMove, NodeRekey, NodeRemove, OldestClientSet, PlannedNode, PolicySet, QuotaSet, RoomReclaim,
-    SparesSet, UserAdd, UserChange, UserRekey,
+    AccessAppend, CertificatePut, ClusterFound, ClusterOpen, GrantChange, InvitationPut, InvitationWithdraw, KeyEndPut,
+    NodeAdd, NodeDrain, NodeHeal, NodeMove, NodeRekey, NodeRemove, OldestClientSet, PlannedNode, PolicySet, QuotaSet,
+    RoomReclaim, SparesSet, UserAdd, UserChange, UserRekey,
 };
 use unibus_proto::row::AuditRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::quota_change::Quota;
 use unibus_proto::v1::{
-    Acceptance, AuditEntry, Invitation, KeyChange, KeyEndExtent, NodeSpares, RoomInvitation, UserRole, UserStatus,
+    Acceptance, AuditEntry, Grant, Invitation, KeyChange, KeyEndExtent, NodeSpares, RoomInvitation, User, UserRole,
+    UserStatus,
 };
 use unibus_trust::decode_certificate;
 
@@ -81,13 +82,13 @@ audited!(UserChange, |it| "user.change", format!("{}{}{}", it.handle, role_name(
 audited!(UserRekey, |it| "user.rekey", {
     let signed = it.change.as_ref().and_then(|proof| proof.change.as_ref());
     let change: KeyChange = signed.and_then(|signed| signed.decode_unverified().ok()).unwrap_or_default();
-    format!("{} key {}", change.user, short_fingerprint(&change.user_key))
+    describe_key(&change.user, &change.user_key)
 });
-audited!(GrantChange, |it| if it.removes { "grant.remove" } else { "grant.add" }, {
-    let grant = it.grant.clone().unwrap_or_default();
-    let rights: Vec<String> = grant.rights().map(|right| format!("{right:?}").to_lowercase()).collect();
-    format!("{} {} on {}", it.principal, rights.join(","), grant.filter)
-});
+audited!(
+    GrantChange,
+    |it| describe_grant(&it.principal, it.grant.as_ref(), it.removes).0,
+    describe_grant(&it.principal, it.grant.as_ref(), it.removes).1
+);
 audited!(NodeAdd, |it| "node.add", {
     let name = it.node.as_ref().map(|node| node.name.clone()).unwrap_or_default();
     if it.replaces == 0 { name } else { format!("{name} for node {}", it.replaces) }
@@ -142,6 +143,63 @@ audited!(KeyEndPut, |it| "user.end-key", {
     format!("{} key {} {extent}", end.user, short_hex(&end.key_id))
 });
 audited!(InvitationWithdraw, |it| "user.uninvite", it.user.clone());
+
+/// The audit entry for one change of the access log, or for one loss that an opening enforces.
+pub(crate) struct AccessLine {
+    pub(crate) verb: &'static str,
+    pub(crate) object: String,
+    /// The signer of the change, who need not be its sender.
+    pub(crate) actor: String,
+    /// True if the change needs no admin role.
+    pub(crate) is_of_member: bool,
+}
+
+impl AccessLine {
+    pub(crate) fn append_to(&self, step: &mut Step<'_>, origin: &str) {
+        let line =
+            AuditLine { request_id: &[], verb: self.verb, object: self.object.clone(), actor: &self.actor, origin };
+        if self.is_of_member { append_member_entry(step, line) } else { append_entry(step, line, &done()) }
+    }
+}
+
+/// Returns the verb and the object for a user who was added or changed.
+pub(crate) fn describe_user(before: Option<&User>, user: &User) -> (&'static str, String) {
+    let name = &user.handle;
+    let role = if before.is_none_or(|before| before.role != user.role) { role_name(user.role()) } else { "" };
+    let earlier_status = before.map_or(UserStatus::Active, User::status);
+    let status = if earlier_status == user.status() { "" } else { status_name(user.status()) };
+    match before {
+        None => ("user.add", format!("{name}{role}{status}")),
+        Some(before) if before.user_key == user.user_key => ("user.change", format!("{name}{role}{status}")),
+        Some(_) => ("user.rekey", format!("{}{role}{status}", describe_key(name, &user.user_key))),
+    }
+}
+
+/// Returns the object for a user's new key.
+pub(crate) fn describe_key(user: &str, user_key: &[u8]) -> String {
+    format!("{user} key {}", short_fingerprint(user_key))
+}
+
+/// Returns the verb and the object for a change of a grant.
+pub(crate) fn describe_grant(principal: &str, grant: Option<&Grant>, removes: bool) -> (&'static str, String) {
+    let grant = grant.cloned().unwrap_or_default();
+    let rights: Vec<String> = grant.rights().map(|right| format!("{right:?}").to_lowercase()).collect();
+    let verb = if removes { "grant.remove" } else { "grant.add" };
+    (verb, format!("{principal} {} on {}", rights.join(","), grant.filter))
+}
+
+/// Builds the audit entry for records that the access log has refused.
+pub(crate) fn describe_refused_append(append: &AccessAppend) -> AuditLine<'_> {
+    let object = format!("{} entries from height {}", append.records.len(), append.from_height);
+    AuditLine { request_id: &[], verb: "access.append", object, actor: &append.actor, origin: &append.origin }
+}
+
+/// Builds the audit entry for the opening of a restored cluster.
+pub(crate) fn describe_opening(open: &ClusterOpen) -> AuditLine<'_> {
+    let lost_from_ms = open.notice.as_ref().map_or(0, |notice| notice.lost_from_ms);
+    let object = format!("changes since {lost_from_ms} ms may be lost");
+    AuditLine { request_id: &[], verb: "cluster.open", object, actor: LOCAL_ACTOR, origin: &open.origin }
+}
 
 /// Builds the audit entry for a user who has accepted an invitation.
 pub(crate) fn describe_accepted_invitation<'a>(

@@ -2,20 +2,22 @@
 //! path to the root, so one row answers a device's query however many users there are. A certificate counts until an
 //! admin signs the end of a key on its path. A certificate for a single room has the hash of the room's creation event
 //! in place of a key.
+//!
+//! The access log has replaced certificates. The commands here replay old logs, and the rows serve the upgrade.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::KeyId;
 use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::{Handle, RoomId};
-use unibus_proto::limits::{CERTIFICATE_FILTERS_MAX, CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
+use unibus_proto::limits::{CERTIFICATE_LINKS_MAX, CERTIFICATE_PATHS_MAX};
 use unibus_proto::log::CertificatePut;
 use unibus_proto::row::{CertificatesRow, ClusterRow, DirectoryRow, SubjectRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
     Acceptance, ActorProof, CertificateLink, CertificatePath, ClusterRoot, Invitation, Reject, Right, RosterEntry,
-    Signed, StoredInvitation, User, UserCertificate, UserRole, UserStatus,
+    Signed, StoredInvitation, User, UserRole,
 };
 use unibus_trust::{Certified, decode_certificate, is_void, passes_through, signer_ids, verify_certificate_chain};
 
@@ -24,7 +26,7 @@ use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::KEY_ENDS_LEVEL;
 use crate::meta::key_end::{self, read_end};
-use crate::meta::user;
+use crate::meta::{access_log, user};
 use crate::request::run_audited_once;
 use crate::room::access;
 use crate::rows::{self, Rows};
@@ -35,8 +37,8 @@ use crate::step::{CommandReply, Step, done};
 const CERTIFICATES_PER_KEY_BYTES_MAX: usize = 512 << 10;
 
 impl Machine {
-    /// Returns the cluster's root of trust, if it has one. Call it only on the cluster's metadata group.
-    pub fn root(&self) -> Option<ClusterRoot> {
+    /// Returns the root of the certificates, if there is one. Call it only on the cluster's metadata group.
+    pub fn certificate_root(&self) -> Option<ClusterRoot> {
         read_root(self.rows())
     }
 
@@ -58,61 +60,10 @@ impl Machine {
         Some(self.certificates(sha256(&actor.user_key), root)).filter(|paths| !paths.is_empty()).unwrap_or(own)
     }
 
-    /// Returns whether the room of `subject` would lose a certificate or its creator's right if `keys` ended. Call it
-    /// only on the cluster's metadata group.
-    pub fn room_depends_on(&self, subject: &Subject, creation: &RosterEntry, keys: &[KeyId]) -> bool {
-        let (Some(root), Some(event), Some(actor)) = (root_fingerprint(self.rows()), &creation.event, &creation.actor)
-        else {
-            return false;
-        };
-        // No path ranks lowest, and one that entitles ranks highest.
-        let best =
-            |paths: &[CertificatePath]| paths.iter().filter_map(stated_rights).map(|it| it.may_create(subject)).max();
-        let own = self.certificates(event.payload_hash(), root);
-        let (lost, remaining): (Vec<_>, Vec<_>) = own.into_iter().partition(|path| passes_through(path, keys));
-        let is_affected = !lost.is_empty() || signer_ids(actor).iter().any(|id| keys.contains(id));
-        is_affected && best(&remaining) < best(&self.room_certificates(creation, root))
-    }
-
-    /// Returns up to `limit` fingerprints of keys and rooms that follow `after`, each with its paths to the cluster's
-    /// root. Call it only on the cluster's metadata group.
-    pub fn certificates_page(&self, after: Option<[u8; 32]>, limit: usize) -> Vec<([u8; 32], Vec<CertificatePath>)> {
-        let Some(root) = root_fingerprint(self.rows()) else { return Vec::new() };
-        let (first, to) = key::range_of_kind(ordinal::CERTIFICATES);
-        let from = after.map_or(first, |key| key::after(&Key::Certificates(key, [u8::MAX; 32])));
-        let mut keys = Vec::new();
-        for (place, _) in self.rows.scan(&from, &to, limit) {
-            if let Some(Key::Certificates(key, _)) = Key::parse(&place) {
-                keys.push(key);
-            }
-        }
-        keys.dedup();
-        keys.into_iter().map(|key| (key, self.certificates(key, root))).collect()
-    }
-
     /// Refuses a new room if its creator has lost a right that a certificate still states for this subject. Call it
     /// only on the cluster's metadata group.
     pub fn check_entitlement(&self, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
         check_creator_entitlement(self.rows(), creator, subject)
-    }
-
-    /// Returns the unsigned certificate that an active user still needs for their current key and rights. Returns
-    /// `None` if none is missing, or if the cluster has no root. Call it only on the cluster's metadata group.
-    pub fn missing_certificate(&self, user: &User) -> Option<UserCertificate> {
-        let root = self.root().filter(|_| user.status() == UserStatus::Active)?.fingerprint;
-        let key = sha256(&user.user_key);
-        let held: Vec<_> = self.certificates(key, root[..].try_into().ok()?).iter().filter_map(stated_rights).collect();
-        let Certified { is_admin, mut creates, .. } = current_rights(self.rows(), user)?;
-        creates.retain(|filter| !is_admin && !held.iter().any(|held| held.covers(filter)));
-        let has_role = held.iter().any(|held| held.user.as_str() == user.handle && (held.is_admin || !is_admin));
-        (!has_role || !creates.is_empty()).then(|| UserCertificate {
-            user: user.handle.clone(),
-            key_fingerprint: key.to_vec().into(),
-            is_admin,
-            creates: creates.iter().take(CERTIFICATE_FILTERS_MAX).map(ToString::to_string).collect(),
-            root,
-            ..UserCertificate::default()
-        })
     }
 }
 
@@ -129,13 +80,6 @@ fn read_certificate_paths(rows: &dyn Rows, key: [u8; 32], root: [u8; 32]) -> Vec
     let mut paths = rows::get::<CertificatesRow>(rows, &Key::Certificates(key, root)).unwrap_or_default().paths;
     paths.retain(|path| !is_void(path, |id| read_end(rows, root, id)));
     paths
-}
-
-/// Returns whether a certificate of a user's key states a right that the user no longer has.
-pub(crate) fn states_lost_right(rows: &dyn Rows, user: &User, root: [u8; 32]) -> bool {
-    let Some(current) = current_rights(rows, user) else { return false };
-    let paths = read_certificate_paths(rows, sha256(&user.user_key), root);
-    paths.iter().filter_map(stated_rights).any(|stated| !current.includes(&stated))
 }
 
 /// Returns a key's certificate paths, grouped by the fingerprint of their root. A cluster may have had several roots.
@@ -188,7 +132,7 @@ pub(crate) fn put_certificate(step: &mut Step<'_>, put: &CertificatePut) -> Resu
         store_certificate_path(step.rows, key, root, CertificatePath { links, acceptance }, &ending)?;
         if makes_root {
             let key_ends = key_end::combined_marks(step.rows, root);
-            let row = ClusterRoot { user: certificate.user, fingerprint: certificate.root, key_ends };
+            let row = ClusterRoot { user: certificate.user, fingerprint: certificate.root, key_ends, access: None };
             rows::put(step.rows, &Key::Root, &row);
         }
         Ok(done())
@@ -396,8 +340,11 @@ pub(crate) fn retire_invitation_certificates(rows: &mut dyn Rows, invitation: &S
 }
 
 /// Refuses a new room if its creator has lost a right that a certificate still states for this subject, because services
-/// would trust the room. That lasts until an admin signs the end of those certificates, which clients of 0.3 do not.
+/// would trust the room. That lasts until the access log has begun.
 pub(crate) fn check_creator_entitlement(rows: &dyn Rows, creator: &Handle, subject: &Subject) -> Result<(), Reject> {
+    if access_log::has_begun(rows) {
+        return Ok(());
+    }
     let user = user::require_user(rows, creator)?;
     let key = sha256(&user.user_key);
     let level = rows::get::<ClusterRow>(rows, &Key::Cluster).map_or(0, |cluster| cluster.feature_level);
@@ -429,10 +376,13 @@ pub(crate) fn check_not_root(rows: &dyn Rows, user: &Handle) -> Result<(), Rejec
     })
 }
 
-/// Checks that the root is an active admin who still has the root key, and that all paths in a row name the same user
-/// and that row's root.
-pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
+/// Checks that all paths in a row name the same user and that row's root. Unless the access log or an opening has taken
+/// over, the root must be an active admin who still has the root key.
+pub(crate) fn check_invariants(rows: &dyn Rows, was_closed: bool) -> invariants::Result {
     check_each_row::<ClusterRoot>(rows, &[ordinal::ROOT], |_, root| {
+        if was_closed || access_log::has_begun(rows) {
+            return Ok(());
+        }
         let admin = user::find_user(rows, &root.user).filter(user::is_active_admin);
         ensure(admin.is_some_and(|it| root.fingerprint == sha256(&it.user_key)[..]), || "no such active admin".into())
     })?;

@@ -11,7 +11,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::fields::{invalid, parse, parse_hash, reject, require, require_at_most};
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::limits::{DEVICE_LIST_BYTES_MAX, DEVICES_MAX, ENDED_DEVICES_MAX};
-use unibus_proto::log::{DeviceListPut, DeviceListReply, UserAttach};
+use unibus_proto::log::{DeviceListPut, DeviceListReply, DeviceListRestore, UserAttach};
 use unibus_proto::principal::Principal;
 use unibus_proto::row::{DeviceListRow, DeviceRow};
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Reject, Signed};
@@ -293,6 +293,47 @@ pub(crate) fn put_device_list(step: &mut Step<'_>, put: DeviceListPut) -> Result
     store_device_list(step, &user, row, put.device_list, change);
     step.events.push(Event::DevicesChanged { user });
     Ok(CommandReply::DeviceList(DeviceListReply { version }))
+}
+
+/// Stores a device list that a restore has lost, unless the shard has one that is as new. The list need not continue the
+/// chain, because the lists in between may be lost for good. A device that has ended stays so.
+pub(crate) fn restore_device_list(step: &mut Step<'_>, restore: DeviceListRestore) -> Result<CommandReply, Reject> {
+    let signed = restore.device_list.ok_or_else(|| invalid("no device list"))?;
+    require_at_most(signed.encoded_len(), DEVICE_LIST_BYTES_MAX, "bytes of a device list")?;
+    let list: DeviceList = signed.verify(step.cluster, &[&restore.user_key]).map_err(invalid)?;
+    let user: Handle = parse(&list.user)?;
+    let row: DeviceListRow = rows::get(step.rows, &Key::DeviceList(user.as_str())).unwrap_or_default();
+    let replaced = access::read_access_row(step.rows, false, user.as_str()).user_key;
+    require([&row.user_key, &replaced].iter().all(|key| key.is_empty() || **key == restore.user_key), || {
+        invalid(format!("device list of {user}: it is signed by another key than the user's current one"))
+    })?;
+    if list.version <= row.version {
+        return Ok(CommandReply::DeviceList(DeviceListReply { version: row.version }));
+    }
+
+    let named = check_list_size_and_order(&list)?;
+    let live = bundle_hashes_by_device(&read_live_bundles(step.rows, &user));
+    let fresh = verify_new_bundles(step.cluster, &user, &restore.user_key, &named, &restore.bundles)?;
+    let kept = live.iter().filter(|(_, hash)| named.contains(*hash)).map(|(&id, &hash)| (id, hash)).collect();
+    check_bundles_are_known(&named, &kept, &fresh)?;
+    let is_listed = |id: &DeviceId| kept.contains_key(id) || fresh.contains_key(id);
+    let ended = ended_devices(&list);
+    let revives = previously_ended_devices(&row).iter().any(|(id, was)| ended.get(id).is_none_or(|is| is < was));
+    require(!revives && !ended.keys().any(is_listed), || {
+        invalid(format!("device list of {user}: it brings back a device that was retired or revoked"))
+    })?;
+
+    let change = DeviceListChange {
+        version: list.version,
+        hash: signed.payload_hash(),
+        ended: live.keys().copied().filter(|id| !is_listed(id)).collect(),
+        added: fresh.into_iter().map(|(id, (_, bundle))| (id, bundle)).collect(),
+    };
+    // A device that has retired in the lost period still has keys that were current at the backup.
+    epoch::record_revocation(step, user.as_str());
+    store_device_list(step, &user, DeviceListRow { user_key: restore.user_key, ..row }, Some(signed), change);
+    step.events.push(Event::DevicesChanged { user });
+    Ok(CommandReply::DeviceList(DeviceListReply { version: list.version }))
 }
 
 fn read_live_bundles(rows: &dyn Rows, user: &Handle) -> Vec<Signed> {

@@ -12,10 +12,10 @@ use unibus_proto::fields::{invalid, parse, reject, require};
 use unibus_proto::limits::GRANTS_PER_PRINCIPAL_MAX;
 use unibus_proto::log::{AccessChanged, AccessSettled, GrantChange, GrantReply};
 use unibus_proto::principal::Principal;
-use unibus_proto::row::AccessRow;
+use unibus_proto::row::{AccessRow, UserRow};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1::{Grant, Reject, Right, User, UserStatus};
+use unibus_proto::v1::{Grant, Reject, Right, UserStatus};
 use unibus_trust::mutants;
 
 use crate::consumer::filter;
@@ -38,25 +38,29 @@ pub(crate) fn change_grant(step: &mut Step<'_>, change: GrantChange) -> Result<C
 fn apply_change(step: &mut Step<'_>, change: &GrantChange) -> Result<CommandReply, Reject> {
     user::require_admin_actor(step.rows, &change.actor)?;
     let principal: Principal = parse(&change.principal)?;
-    let grant = change.grant.as_ref().ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
-    let filter: SubjectFilter = parse(&grant.filter)?;
-    let rights = validate_grant_rights(&principal, grant)?;
-    let user = match &principal {
-        Principal::User(handle) => Some(user::require_user(step.rows, handle)?),
-        Principal::Role(_) => None,
-    };
+    let (filter, rights) = parse_grant(&principal, change.grant.as_ref())?;
+    if let Principal::User(handle) = &principal {
+        user::require_user(step.rows, handle)?;
+    }
     let before = access::read_access_row(step.rows, true, &change.principal).grants;
     let grants = merge_rights(&before, &filter, &rights, change.removes);
+    check_grant_count(&principal, &grants)?;
+    let access_version = if grants == before { 0 } else { store_grants(step, &principal.to_string(), grants.clone()) };
+    Ok(CommandReply::Grants(GrantReply { grants, access_version }))
+}
+
+/// Checks that a grant can be given to `principal`, and returns its filter and its rights.
+pub(crate) fn parse_grant(principal: &Principal, grant: Option<&Grant>) -> Result<(SubjectFilter, Vec<i32>), Reject> {
+    let grant = grant.ok_or_else(|| invalid("grant: not set, expected a filter and rights"))?;
+    Ok((parse(&grant.filter)?, validate_grant_rights(principal, grant)?))
+}
+
+pub(crate) fn check_grant_count(principal: &Principal, grants: &[Grant]) -> Result<(), Reject> {
     require(grants.len() <= GRANTS_PER_PRINCIPAL_MAX, || {
         let why =
             format!("{principal} has {GRANTS_PER_PRINCIPAL_MAX} grants, the most there may be; use wider filters");
         reject(ErrorCode::QuotaExceeded, why)
-    })?;
-    let access_version = match grants == before {
-        true => 0,
-        false => store_access(step, &principal, user.as_ref(), Some(grants.clone())),
-    };
-    Ok(CommandReply::Grants(GrantReply { grants, access_version }))
+    })
 }
 
 fn validate_grant_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32>, Reject> {
@@ -77,7 +81,7 @@ fn validate_grant_rights(principal: &Principal, grant: &Grant) -> Result<Vec<i32
 
 /// Returns `grants` with `rights` added to `filter`, or removed from it if `removes` is set. The result is sorted by
 /// filter.
-fn merge_rights(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: bool) -> Vec<Grant> {
+pub(crate) fn merge_rights(grants: &[Grant], filter: &SubjectFilter, rights: &[i32], removes: bool) -> Vec<Grant> {
     let mut by_filter: BTreeMap<_, _> =
         grants.iter().map(|grant| (grant.filter.clone(), grant.rights.clone())).collect();
     let held = by_filter.entry(filter.to_string()).or_default();
@@ -98,30 +102,43 @@ pub(crate) fn is_canonical(grants: &[Grant]) -> bool {
     ascends && grants.iter().all(|grant| !grant.rights.is_empty() && grant.rights.is_sorted_by(|a, b| a < b))
 }
 
-/// Stores the new grants, status and role of a user or cluster role, and marks them to be copied to all shards. Returns
-/// the version number of the change.
-fn store_access(step: &mut Step<'_>, principal: &Principal, user: Option<&User>, grants: Option<Vec<Grant>>) -> u64 {
-    let name = principal.to_string();
-    let before = access::read_access_row(step.rows, true, &name);
+/// Gives the access row of a user or cluster role a new version and the user's current status, role and key, applies
+/// `edit`, and marks the row to be copied to all shards. Returns the version.
+fn store_access(step: &mut Step<'_>, name: &str, edit: impl FnOnce(&mut AccessRow)) -> u64 {
+    let mut row = access::read_access_row(step.rows, true, name);
     step.group.access_version += 1;
-    let version = step.group.access_version;
-    let row = AccessRow {
-        version,
-        status: user.map_or(UserStatus::Unspecified, User::status).into(),
-        role: user.map(|user| user.role).unwrap_or_default(),
-        key_fingerprint: user.map(|user| sha256(&user.user_key).to_vec().into()).unwrap_or_default(),
-        grants: grants.unwrap_or(before.grants),
-        user_key: user.filter(|user| user.key_change.is_some()).map(|user| user.user_key.clone()).unwrap_or_default(),
-    };
-    rows::put(step.rows, &Key::Access(&name), &row);
-    step.rows.put(Key::PendingAccess(&name).encode(), Default::default());
-    version
+    row.version = step.group.access_version;
+    let stored: UserRow = rows::get(step.rows, &Key::User(name)).unwrap_or_default();
+    let is_rekeying = stored.status_after_rekey() != UserStatus::Unspecified;
+    if let Some(user) = stored.user {
+        row.status = user.status;
+        row.role = user.role;
+        row.key_fingerprint = sha256(&user.user_key).to_vec().into();
+        if is_rekeying || user.key_change.is_some() {
+            row.user_key = user.user_key;
+        }
+    }
+    edit(&mut row);
+
+    rows::put(step.rows, &Key::Access(name), &row);
+    step.rows.put(Key::PendingAccess(name).encode(), Default::default());
+    row.version
 }
 
-/// Stores a user's changed role or status in the user's access row. Returns the version that must be sent to the
+/// Stores a user's changed key, role or status in the user's access row. Returns the version that must be sent to the
 /// shards.
-pub(crate) fn store_user_access(step: &mut Step<'_>, principal: &Principal, user: &User) -> u64 {
-    store_access(step, principal, Some(user), None)
+pub(crate) fn store_user_access(step: &mut Step<'_>, user: &str) -> u64 {
+    store_access(step, user, |_| ())
+}
+
+/// Replaces the grants of a user or cluster role. Returns the version that must be sent to the shards.
+pub(crate) fn store_grants(step: &mut Step<'_>, principal: &str, grants: Vec<Grant>) -> u64 {
+    store_access(step, principal, |row| row.grants = grants)
+}
+
+/// Records that a device of a user has ended, so that the user's rooms get new keys even if no device list says so.
+pub(crate) fn store_device_end(step: &mut Step<'_>, user: &str) {
+    store_access(step, user, |row| row.device_end_version = row.version);
 }
 
 /// After a recovery or restore, marks the access rights of all users and roles to be copied to the shards again, under
@@ -152,13 +169,15 @@ pub(crate) fn store_access_in_shard(step: &mut Step<'_>, told: AccessChanged) ->
         let has_devices = rows::exists(step.rows, &Key::DeviceList(&told.principal));
         let is_rekeyed =
             has_devices && !told.user_key.is_empty() && device::replace_user_key(step, &principal, &told.user_key);
-        if has_devices && (is_revoked || is_rekeyed) {
+        let has_lost_device = told.device_end_version > known.device_end_version;
+        if has_devices && (is_revoked || is_rekeyed || has_lost_device) {
             epoch::record_revocation(step, &told.principal);
         } else if told.is_home && (is_revoked || is_reinstated) {
             epoch::record_reader_change(step, &told.principal);
         }
-        let AccessChanged { version, status, role, key_fingerprint, grants, user_key, .. } = told;
-        rows::put(step.rows, &key, &AccessRow { version, status, role, key_fingerprint, grants, user_key });
+        let AccessChanged { version, status, role, key_fingerprint, grants, user_key, device_end_version, .. } = told;
+        let row = AccessRow { version, status, role, key_fingerprint, grants, user_key, device_end_version };
+        rows::put(step.rows, &key, &row);
         filter::sweep_after_access_change(step, &principal);
         suspension::resume_schedules_in_shard(step);
         step.events.push(Event::AccessChanged { principal });
@@ -166,11 +185,12 @@ pub(crate) fn store_access_in_shard(step: &mut Step<'_>, told: AccessChanged) ->
     Ok(done())
 }
 
-/// Records that all shards have received the changed access rights of a user or role. Does nothing if those rights have
-/// changed again since.
+/// Records that all shards have received the changed access rights of a user or role, which completes a rekey. Does
+/// nothing if those rights have changed again since.
 pub(crate) fn clear_pending_access(step: &mut Step<'_>, settled: &AccessSettled) -> Result<CommandReply, Reject> {
     if access::read_access_row(step.rows, true, &settled.principal).version == settled.version {
         rows::delete(step.rows, &Key::PendingAccess(&settled.principal));
+        user::finish_rekey(step, &settled.principal);
     }
     Ok(done())
 }

@@ -1,21 +1,28 @@
 //! Invitations of new users, at most one per handle. An invitation admits one user key, which must be signed with the
 //! invitation's key. An accepted invitation is kept as the proof of whose user key that is. An unused one is
-//! deleted when its author stops being an admin, so that it stays void if the author becomes one again.
+//! deleted when its author stops being an admin, so that it stays void if the author becomes one again. Once the
+//! access log has begun, an invitation and its acceptance are stored in the same step as their records.
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::ended::KeyId;
 use unibus_proto::fields::{invalid, parse, reject, require, require_at_most};
 use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::limits::INVITATION_LIFETIME_MAX;
 use unibus_proto::log::{InvitationAccept, InvitationPut, InvitationWithdraw};
 use unibus_proto::row::ClusterRow;
-use unibus_proto::v1::{Acceptance, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole};
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::access_change::Change;
+use unibus_proto::v1::{
+    Acceptance, AccessAccept, AccessInvite, ActorProof, Invitation, Reject, Signed, StoredInvitation, UserRole,
+};
 use unibus_trust::{parse_public_key, verify_cached, verify_invitation};
 
 use crate::apply::Machine;
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::ENDED_INVITATIONS_LEVEL;
+use crate::meta::access_log::{self, Append, Sender};
 use crate::meta::{audit, certificate, user};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
@@ -30,6 +37,8 @@ const CLOCK_SKEW_MS: u64 = 10 * 60_000;
 const ROWS_PER_SCAN: usize = 256;
 
 pub(crate) fn put_invitation(step: &mut Step<'_>, put: &InvitationPut) -> Result<CommandReply, Reject> {
+    // A signer who has lost the race for a height signs again, which is neither remembered nor audited.
+    let records = put.record.as_ref().map(|record| access_log::skip_if_stored(step.rows, record)).transpose()?;
     run_audited_once(step, put, |step| {
         user::require_admin_actor(step.rows, &put.actor)?;
         let signed = put.invitation.clone().unwrap_or_default();
@@ -46,6 +55,19 @@ pub(crate) fn put_invitation(step: &mut Step<'_>, put: &InvitationPut) -> Result
             let days = INVITATION_LIFETIME_MAX.as_secs() / (24 * 3600);
             invalid(format!("invitation: it may be valid for at most {days} days; choose a shorter time"))
         })?;
+        if let Some((record, new)) = put.record.as_ref().zip(records) {
+            let key_fingerprint = sha256(&invitation.invitation_key).to_vec().into();
+            let invite = AccessInvite { user: invitation.user, key_fingerprint, expires_ms: invitation.expires_ms };
+            access_log::check_only_change(record, Change::Invite(invite))?;
+            // An invitation that an opening has deleted must not return with its old record.
+            require(!new.is_empty(), || {
+                reject(
+                    ErrorCode::AlreadyExists,
+                    format!("the invitation of {handle} was stored before; make a new one"),
+                )
+            })?;
+            Append::prepare(step, new, Sender::Actor(&put.actor))?.commit(step);
+        }
 
         let row = StoredInvitation { invitation: Some(signed), actor: Some(proof), ..StoredInvitation::default() };
         let key = Key::Invitation(handle.as_str());
@@ -86,12 +108,23 @@ pub(crate) fn accept_invitation(step: &mut Step<'_>, accept: &InvitationAccept) 
         return Ok(done());
     }
 
+    let mut append = None;
+    if let Some(record) = accept.record.as_ref().filter(|_| access_log::has_begun(step.rows)) {
+        let change = AccessAccept { user: acceptance.user.clone(), user_key: acceptance.user_key.clone() };
+        access_log::check_only_change(record, Change::Accept(change))?;
+        let new = access_log::skip_if_stored(step.rows, record)?;
+        append = Some(Append::prepare(step, new, Sender::Actor(handle.as_str()))?);
+    }
+
     let inviter = decode_invitation(&row).actor_user;
     let used = StoredInvitation { acceptance: Some(signed), accepted_ms: step.now(), ..row };
     rows::put(step.rows, &Key::Invitation(handle.as_str()), &used);
     certificate::retire_invitation_certificates(step.rows, &used);
     audit::append_entry(step, audit::describe_accepted_invitation(&acceptance, &inviter, &accept.origin), &done());
-    user::insert_active_user(step, handle, acceptance.user_key, UserRole::Member);
+    match append {
+        Some(append) => drop(append.commit(step)),
+        None => drop(user::insert_active_user(step, handle, acceptance.user_key, UserRole::Member)),
+    }
     Ok(done())
 }
 
@@ -143,22 +176,54 @@ fn check_not_ended(rows: &dyn Rows, row: &StoredInvitation, now_ms: u64) -> Resu
     if row.acceptance.is_some() { Ok(()) } else { check_handle_free(rows, &parse(&invitation.user)?) }
 }
 
-/// Returns whether an invitation is unused, and its author is no longer entitled to invite.
+/// Checks that the unused invitation of `user` has the key `key`, and has not ended at `now_ms`.
+pub(crate) fn check_is_open(rows: &dyn Rows, user: &str, key: KeyId, now_ms: u64) -> Result<(), Reject> {
+    let row = rows::get::<StoredInvitation>(rows, &Key::Invitation(user))
+        .filter(|row| row.acceptance.is_none() && KeyId::of(&sha256(&decode_invitation(row).invitation_key)) == key)
+        .ok_or_else(|| {
+            reject(ErrorCode::Forbidden, format!("the invitation of {user} has ended; ask for a new one"))
+        })?;
+    check_not_ended(rows, &row, now_ms)
+}
+
+/// Returns whether an invitation is unused, and either its author is no longer entitled to invite, or the access log does
+/// not have it as open.
 fn is_void(rows: &dyn Rows, row: &StoredInvitation) -> bool {
-    row.acceptance.is_none()
-        && !row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &decode_invitation(row), proof))
+    if row.acceptance.is_some() {
+        return false;
+    }
+    let invitation = decode_invitation(row);
+    let is_closed = access_log::has_begun(rows)
+        && !access_log::is_invitation_open(rows, &invitation.user, &invitation.invitation_key);
+    is_closed || !row.actor.as_ref().is_some_and(|proof| is_signed_by_admin(rows, &invitation, proof))
 }
 
 fn deletes_void_invitations(rows: &dyn Rows) -> bool {
     rows::get::<ClusterRow>(rows, &Key::Cluster).is_some_and(|cluster| cluster.feature_level >= ENDED_INVITATIONS_LEVEL)
 }
 
-/// Deletes the unused invitations whose authors are no longer entitled to invite. Does nothing below
-/// [`ENDED_INVITATIONS_LEVEL`].
+/// Deletes the void invitations. Does nothing below [`ENDED_INVITATIONS_LEVEL`].
 pub(crate) fn delete_void_invitations(rows: &mut dyn Rows) {
-    if !deletes_void_invitations(rows) {
-        return;
+    if deletes_void_invitations(rows) || access_log::has_begun(rows) {
+        delete_invitations(rows, is_void);
     }
+}
+
+/// Deletes the invitation of `user` if it is void.
+pub(crate) fn delete_if_void(rows: &mut dyn Rows, user: &str) {
+    let place = Key::Invitation(user);
+    if let Some(row) = rows::get(rows, &place).filter(|row| is_void(rows, row)) {
+        rows::delete(rows, &place);
+        certificate::retire_invitation_certificates(rows, &row);
+    }
+}
+
+/// Deletes all unused invitations. After a restore, any of them may have been used or withdrawn.
+pub(crate) fn delete_open_invitations(rows: &mut dyn Rows) {
+    delete_invitations(rows, |_, row| row.acceptance.is_none());
+}
+
+fn delete_invitations(rows: &mut dyn Rows, has_ended: impl Fn(&dyn Rows, &StoredInvitation) -> bool) {
     let (mut from, to) = key::range_of_kind(ordinal::INVITATION);
     loop {
         let page = rows.scan(&from, &to, ROWS_PER_SCAN);
@@ -166,7 +231,7 @@ pub(crate) fn delete_void_invitations(rows: &mut dyn Rows) {
         from = [last, &[0][..]].concat();
         for (key, value) in page {
             let row: StoredInvitation = rows::decode(&key, value);
-            if is_void(rows, &row) {
+            if has_ended(rows, &row) {
                 rows.delete(&key);
                 certificate::retire_invitation_certificates(rows, &row);
             }
@@ -197,6 +262,7 @@ pub(crate) fn check_invariants(rows: &dyn Rows) -> invariants::Result {
     check_each_row::<StoredInvitation>(rows, &[ordinal::INVITATION], |key, row| {
         let handle = decode_invitation(&row).user;
         ensure(key == Key::Invitation(&handle), || format!("it invites {handle:?}"))?;
+        ensure(!access_log::has_begun(rows) || !is_void(rows, &row), || "the access log has closed it".into())?;
         ensure(row.acceptance.is_none() || user::find_user(rows, &handle).is_some(), || "used, but no user".into())
     })
 }

@@ -1,5 +1,5 @@
-//! Stores the ends of keys. An end deletes nothing: the paths through its key are left out whenever certificates are
-//! read, so storing it takes the same time however many certificates depend on the key.
+//! The ends of keys from before the access log, whose rows are frozen once it has begun. An end deletes nothing: the paths
+//! through its key are left out whenever certificates are read.
 
 use unibus_proto::code::ErrorCode;
 use unibus_proto::ended::{End, KeyId};
@@ -8,16 +8,14 @@ use unibus_proto::id::Handle;
 use unibus_proto::log::KeyEndPut;
 use unibus_proto::row::{ClusterRow, UserRow};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{
-    CertificatePath, ClusterRoot, KeyChange, KeyEnd, KeyEndProof, Reject, User, UserCertificate, UserStatus,
-};
+use unibus_proto::v1::{CertificatePath, ClusterRoot, KeyEnd, KeyEndProof, Reject, User, UserCertificate, UserStatus};
 use unibus_trust::verify_key_end;
 
 use crate::apply::Machine;
 use crate::invariants::{self, check_each_row, ensure};
 use crate::key::{self, Key, ordinal};
 use crate::level::KEY_HOLDERS_LEVEL;
-use crate::meta::{certificate, user};
+use crate::meta::{access_log, certificate, user};
 use crate::request::run_audited_once;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -40,22 +38,6 @@ impl Machine {
             (KeyId::of(&end.key_id), End::of(&end), proof)
         });
         found.collect()
-    }
-
-    /// Returns whether a user has lost a key, a right, their access or one of the `revoked` devices, and no end under
-    /// the cluster's root says so. Call it only on the cluster's metadata group.
-    pub fn lacks_key_end(&self, user: &User, revoked: &[KeyId]) -> bool {
-        let key = sha256(&user.user_key);
-        let Some(root) = certificate::root_fingerprint(self.rows()).filter(|root| *root != key) else { return false };
-        let end_of = |id: KeyId| read_end(self.rows(), root, id);
-
-        let change = user.key_change.as_ref().and_then(|proof| proof.change.as_ref()?.decode_unverified().ok());
-        let replaced = change.map(|change: KeyChange| KeyId::of(&change.previous_key_fingerprint));
-        let has_lapsed = match user.status() {
-            UserStatus::Revoked => !end_of(KeyId::of(&key)).is_some_and(End::ends_access),
-            _ => certificate::states_lost_right(self.rows(), user, root),
-        };
-        has_lapsed || revoked.iter().copied().chain(replaced).any(|id| end_of(id).is_none())
     }
 }
 
@@ -121,13 +103,21 @@ fn check_key_is_given_up(rows: &dyn Rows, stated: &KeyEnd, end: End) -> Result<(
 /// Refuses to give a user a key that has ended permanently, because no writer would encrypt for it.
 pub(crate) fn check_key_is_unended(rows: &dyn Rows, user: &Handle, key: &[u8]) -> Result<(), Reject> {
     let end = certificate::root_fingerprint(rows).and_then(|root| read_end(rows, root, KeyId::of(&sha256(key))));
-    require(!end.is_some_and(End::is_permanent), || {
-        let message = format!(
-            "user {user}: this key was replaced earlier, and has ended for good; nothing was changed; the user makes a new \
-             one with `unibusctl identity new {user}`"
-        );
-        reject(ErrorCode::Forbidden, message)
-    })
+    require(!end.is_some_and(End::is_permanent), || ended_key(user))?;
+    check_key_is_not_ended_since(rows, user, key)
+}
+
+/// Refuses a key that the access log or an opening has ended.
+pub(crate) fn check_key_is_not_ended_since(rows: &dyn Rows, user: &Handle, key: &[u8]) -> Result<(), Reject> {
+    require(!access_log::has_ended(rows, KeyId::of(&sha256(key))), || ended_key(user))
+}
+
+fn ended_key(user: &Handle) -> Reject {
+    let message = format!(
+        "user {user}: this key was replaced earlier, and has ended for good; nothing was changed; the user makes a new \
+         one with `unibusctl identity new {user}`"
+    );
+    reject(ErrorCode::Forbidden, message)
 }
 
 /// Checks that each end is stored under its own root and key, and that the root's row has the marks of its ends.

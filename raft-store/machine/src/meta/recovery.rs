@@ -30,6 +30,8 @@ use crate::step::{CommandReply, Step, done};
 /// Upper bound on the number of changes to nodes or access rights that a recovery can lose. After a recovery, their
 /// version numbers jump ahead by this amount, so that a new change is never mistaken for a lost one.
 pub(crate) const LOST_CHANGES_MAX: u64 = 1 << 32;
+/// Allowance for a surviving node whose shards were behind its metadata group, and for the clocks of devices.
+const GROUP_LAG_MS: u64 = 5 * 60_000;
 
 pub(crate) fn apply_recovery(step: &mut Step<'_>, recovery: &Recovery) -> Result<CommandReply, Reject> {
     if step.group_id.is_meta() {
@@ -67,11 +69,28 @@ fn record_restore(step: &mut Step<'_>, recovery: &Recovery) {
     // The clock of the new nodes may be behind the log time of the last entry that was kept.
     step.group.at_ms += 1;
     let notice = recovery.notice.clone().filter(|_| step.group_id.is_meta());
-    step.group.restores.push(RestoreRow { history: recovery.history, at_ms: step.now(), notice });
+    step.group.restores.push(RestoreRow {
+        history: recovery.history,
+        at_ms: step.now(),
+        notice,
+        is_closed: recovery.is_closed && !mutants::is(mutants::RESTORE_LEFT_OPEN),
+        lost_from_ms: if recovery.is_closed { lost_from_ms(step, recovery) } else { 0 },
+        ..RestoreRow::default()
+    });
 }
 
-/// Stores the signed notice of a restore without verifying it. Only devices can verify it, because the state machine
-/// does not have the certificate authority's key.
+/// Returns the time from which a recovery may have lost changes. If the previous one was never opened, that includes
+/// its losses.
+fn lost_from_ms(step: &Step<'_>, recovery: &Recovery) -> u64 {
+    let own_ms = match recovery.lost_from_ms {
+        0 => step.previous_entry_ms().saturating_sub(GROUP_LAG_MS),
+        stated_ms => stated_ms,
+    };
+    let unopened = step.group.restores.last().filter(|restore| restore.is_closed);
+    unopened.map_or(own_ms, |restore| restore.lost_from_ms.min(own_ms))
+}
+
+/// Stores the signed notice of a restore. Only old logs have this command: the opening stores the notice.
 pub(crate) fn put_restore_notice(step: &mut Step<'_>, put: &RestoreNoticePut) -> Result<CommandReply, Reject> {
     let notice = put.notice.clone().unwrap_or_default();
     let current = current_history_id(&step.group);

@@ -1,12 +1,13 @@
-//! The cluster's users: an allowlist. No user is ever overwritten, and at least one active admin always
-//! remains.
+//! The cluster's users: an allowlist. No user is ever overwritten, and at least one active admin remains, unless the
+//! opening of a restored cluster locks all of them out.
+//!
+//! The commands here carry no signature. Once the access log has begun, only the local socket can still add an admin.
 
 use bytes::Bytes;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::fields::{invalid, parse, reject, require};
 use unibus_proto::id::Handle;
 use unibus_proto::log::{UserAdd, UserChange, UserRekey, UserReply};
-use unibus_proto::principal::Principal;
 use unibus_proto::row::UserRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{Reject, User, UserRole, UserStatus};
@@ -55,15 +56,14 @@ pub(crate) fn check_handle_not_reserved(handle: &Handle) -> Result<(), Reject> {
 
 /// Stores a new active user. The handle must not be in use.
 pub(crate) fn insert_active_user(step: &mut Step<'_>, handle: Handle, user_key: Bytes, role: UserRole) -> CommandReply {
-    let user = User {
-        handle: handle.to_string(),
-        user_key,
-        role: role.into(),
-        status: UserStatus::Active.into(),
-        created_ms: step.now(),
-        key_change: None,
-    };
+    let user = new_user(&handle, user_key, role, step.now());
     store_user(step, handle, user, true)
+}
+
+/// Builds an active user.
+pub(crate) fn new_user(handle: &Handle, user_key: Bytes, role: UserRole, created_ms: u64) -> User {
+    let status = UserStatus::Active.into();
+    User { handle: handle.to_string(), user_key, role: role.into(), status, created_ms, key_change: None }
 }
 
 pub(crate) fn change_user(step: &mut Step<'_>, change: UserChange) -> Result<CommandReply, Reject> {
@@ -98,6 +98,9 @@ fn change_existing_user(step: &mut Step<'_>, change: &UserChange) -> Result<Comm
             format!("user {handle} is the last active admin of the cluster; make another user admin first"),
         )
     })?;
+    if user.status() == UserStatus::Active {
+        key_end::check_key_is_not_ended_since(step.rows, &handle, &user.user_key)?;
+    }
     if user == before {
         return Ok(user_reply(user, false, 0));
     }
@@ -166,9 +169,25 @@ pub(crate) fn find_user(rows: &dyn Rows, handle: &str) -> Option<User> {
 
 /// Reads the user with this handle. Fails with `UserNotFound` if there is none.
 pub(crate) fn require_user(rows: &dyn Rows, handle: &Handle) -> Result<User, Reject> {
-    find_user(rows, handle.as_str()).ok_or_else(|| {
-        reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
-    })
+    find_user(rows, handle.as_str()).ok_or_else(|| user_not_found(handle))
+}
+
+pub(crate) fn user_not_found(handle: &Handle) -> Reject {
+    reject(ErrorCode::UserNotFound, format!("user {handle}: not found; list the users with `unibusctl user list`"))
+}
+
+/// Returns the user of a row, with the status that follows a rekey if one is under way.
+pub(crate) fn after_rekey(row: UserRow) -> Option<User> {
+    let is_rekeying = row.status_after_rekey() != UserStatus::Unspecified;
+    row.user.map(|user| if is_rekeying { User { status: row.status_after_rekey, ..user } } else { user })
+}
+
+/// Completes the rekey of a user, if one is under way. Call it once every shard has the user's new key.
+pub(crate) fn finish_rekey(step: &mut Step<'_>, name: &str) {
+    let Some(row) = rows::get::<UserRow>(step.rows, &Key::User(name)) else { return };
+    let Ok(handle) = name.parse() else { return };
+    let status_after_rekey = UserStatus::Unspecified.into();
+    store_user_row(step, handle, UserRow { user: after_rekey(row.clone()), status_after_rekey, ..row });
 }
 
 pub(crate) fn is_active_admin(user: &User) -> bool {
@@ -189,16 +208,26 @@ fn has_other_admin(rows: &dyn Rows, except: &str) -> bool {
 }
 
 fn store_user(step: &mut Step<'_>, handle: Handle, user: User, created: bool) -> CommandReply {
-    let was_admin = find_user(step.rows, handle.as_str()).is_some_and(|before| is_active_admin(&before));
-    rows::put(step.rows, &Key::User(handle.as_str()), &UserRow { user: Some(user.clone()) });
-    if was_admin {
+    let access_version = store_user_row(step, handle, UserRow { user: Some(user.clone()), ..UserRow::default() });
+    user_reply(user, created, access_version)
+}
+
+/// Writes a user's row. Returns the version of the user's access that the shards must be told, or 0 if there is none.
+pub(crate) fn store_user_row(step: &mut Step<'_>, handle: Handle, row: UserRow) -> u64 {
+    let place = Key::User(handle.as_str());
+    let before: UserRow = rows::get(step.rows, &place).unwrap_or_default();
+    if row != before {
+        rows::put(step.rows, &place, &row);
+    }
+    let Some(user) = row.user.as_ref().filter(|_| row.user != before.user) else { return 0 };
+
+    if before.user.as_ref().is_some_and(is_active_admin) {
         invitation::delete_void_invitations(step.rows);
     }
     step.events.push(Event::UserChanged { user: handle.clone() });
     // The shards treat unknown users as active members.
-    let is_usual = created && user.role() == UserRole::Member;
-    let access_version = if is_usual { 0 } else { grant::store_user_access(step, &Principal::User(handle), &user) };
-    user_reply(user, created, access_version)
+    let is_usual = before.user.is_none() && user.role() == UserRole::Member && user.status() == UserStatus::Active;
+    if is_usual { 0 } else { grant::store_user_access(step, handle.as_str()) }
 }
 
 fn user_reply(user: User, created: bool, access_version: u64) -> CommandReply {

@@ -42,6 +42,7 @@ use crate::publish::answers::PriorAnswer;
 use crate::publish::ids::{IdKind, IdStore, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
 use crate::room::access;
+use crate::room::bar;
 use crate::room::closing;
 use crate::room::copy;
 use crate::room::files::{self, Amount};
@@ -349,7 +350,7 @@ impl<'a> GroupPublisher<'a> {
 
         // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
         let needs_letters = takes_guests(room) && sealed.as_ref().is_some_and(|sealed| sealed.keyring_id.is_empty());
-        let is_member = || rows::exists(step.rows, &Key::Member(self.ids.room, self.ids.user.as_str()));
+        let is_member = || bar::read_effective_member(step.rows, self.ids.room, self.ids.user.as_str()).is_some();
         require(!needs_letters || is_member(), || guest_without_keyring_error(room))?;
         Ok(sealed)
     }

@@ -8,7 +8,7 @@ use unibus_proto::log::RoomFree;
 use unibus_proto::row::{DirectoryRow, MemberRow, RoomRow};
 use unibus_proto::v1::{Reject, RoomRole, UserStatus};
 
-use super::{access, closing};
+use super::{access, bar, closing};
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of_room};
 use crate::meta::{audit, user};
@@ -19,7 +19,8 @@ fn working_admins(rows: &dyn Rows, room: RoomId) -> Vec<Handle> {
     let (from, to) = range_of_room(ordinal::MEMBER, room);
     let working = rows.scan(&from, &to, usize::MAX).into_iter().filter_map(|(key, row)| {
         let Key::Member(_, user) = Key::parse(&key)? else { return None };
-        let admin = Some(rows::decode::<MemberRow>(&key, row)).filter(|member| member.role() == RoomRole::Admin)?;
+        let admin = Some(rows::decode::<MemberRow>(&key, row))
+            .filter(|member| bar::effective_role(member) == Some(RoomRole::Admin))?;
         let told = access::read_access_row(rows, false, user);
         // A shard has no fingerprint of a user whose access has never changed.
         let has_key = told.key_fingerprint.is_empty() || told.key_fingerprint == admin.key_fingerprint;
@@ -62,7 +63,7 @@ pub(crate) fn remove_room(step: &mut Step<'_>, free: &RoomFree) -> Result<Comman
 }
 
 impl Machine {
-    /// The admins of a room who are not revoked and still have the key that its roster names, ascending. Call it only
+    /// The admins of a room who are neither revoked nor barred, and still have the key that its roster names, ascending. Call it only
     /// on a shard.
     pub fn working_admins(&self, room: RoomId) -> Vec<Handle> {
         working_admins(self.rows(), room)

@@ -16,6 +16,7 @@ use unibus_proto::v1::{Grant, Reject, Right, RoomRole, UserRole, UserStatus};
 
 use crate::e2e::keyring::takes_guests;
 use crate::key::Key;
+use crate::room::bar;
 use crate::rows::{self, Rows};
 
 /// A user's status, cluster role and grants: everything about the user that access decisions need, except room
@@ -174,7 +175,7 @@ pub struct RoomAccess {
     pub subscribe: bool,
     /// Whether the user may change the room's members and policy.
     pub manage: bool,
-    /// The user's membership, if they are a member.
+    /// The user's membership with its effective role, if they are a member and not barred from the room.
     pub member: Option<MemberRow>,
 }
 
@@ -208,7 +209,7 @@ impl RoomAccess {
 
 /// Computes the rights of a user in a room of this shard.
 pub(crate) fn rights_in_room(rows: &dyn Rows, id: RoomId, room: &RoomRow, user: &str) -> RoomAccess {
-    let member: Option<MemberRow> = rows::get(rows, &Key::Member(id, user));
+    let member = bar::read_effective_member(rows, id, user);
     let mut standing = Standing { user: user.into(), own: read_access_row(rows, false, user), of_role: Vec::new() };
     // Grants to a role give at most what members have (`manage` is granted to users only).
     if member.as_ref().is_none_or(|member| member.role() < RoomRole::Member) {

@@ -65,12 +65,13 @@ fn apply_revocation(rows: &mut dyn Rows, id: RoomId, user: &Handle, revocation: 
 }
 
 /// Starts a new epoch (a new generation of encryption keys) in a room, because the keys with which a user reads have
-/// changed.
-pub(crate) fn start_epoch(rows: &mut dyn Rows, id: RoomId, mut room: RoomRow, user: &Handle) {
+/// changed. Returns the room's new row.
+pub(crate) fn start_epoch(rows: &mut dyn Rows, id: RoomId, mut room: RoomRow, user: &Handle) -> RoomRow {
     room.epoch += 1;
     let bump = EpochBump { epoch: room.epoch, from_sequence: room.next_sequence, user: user.to_string() };
     rows::put(rows, &Key::EpochBump(id, room.epoch), &bump);
     rows::put(rows, &Key::Room(id), &room);
+    room
 }
 
 /// Deletes a user's pending revocation after all the user's rooms have switched to new encryption keys. Does nothing if

@@ -4,6 +4,7 @@
 pub(crate) mod abandoned;
 pub(crate) mod access;
 pub(crate) mod action;
+pub(crate) mod bar;
 pub(crate) mod capacity;
 pub(crate) mod closing;
 pub(crate) mod copy;
@@ -140,7 +141,8 @@ fn apply_roster_change(
     let mut row: RoomRow = rows::get(step.rows, &Key::Room(room)).expect("a checked event's room exists");
     let was_queue = row.until_acked;
     let earlier_window_ms = id_window::id_window_ms(&row);
-    record_ended_devices(step, room, &event.decode_unverified().unwrap_or_default());
+    let document: RosterEvent = event.decode_unverified().unwrap_or_default();
+    record_ended_devices(step, room, &document);
     let sequence = match place {
         Place::Next => append_roster_event(step, room, &mut row, change.height, event, actor),
         Place::AtCreation => {
@@ -164,9 +166,14 @@ fn apply_roster_change(
             rows::delete(step.rows, &Key::Member(room, user.as_str()));
             step.events.push(Event::MemberChanged { room, user, role: None });
         }
-        RosterEffect::Role { user, was, role } => {
+        RosterEffect::Role { user, role, .. } => {
+            let held = bar::read_effective_member(step.rows, room, user.as_str()).map(|member| member.role());
+            bar::clear_after_role_event(step, (room, &mut row), &user, &document);
             put_member_role(step, room, user.clone(), role);
-            if was == RoomRole::Reader {
+            if held.is_none() {
+                filter::create_matching_consumers(step, (room, &mut row), Some(&user));
+            }
+            if held <= Some(RoomRole::Reader) {
                 filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
             }
         }
@@ -246,6 +253,7 @@ fn put_member(
 fn put_member_role(step: &mut Step<'_>, room: RoomId, user: Handle, role: RoomRole) {
     let key = Key::Member(room, user.as_str());
     let row: MemberRow = rows::get(step.rows, &key).expect("a checked event's member exists");
-    rows::put(step.rows, &key, &MemberRow { role: role.into(), ..row });
-    step.events.push(Event::MemberChanged { room, user, role: Some(role) });
+    let row = MemberRow { role: role.into(), ..row };
+    rows::put(step.rows, &key, &row);
+    step.events.push(Event::MemberChanged { room, user, role: bar::effective_role(&row) });
 }

@@ -77,10 +77,18 @@
 //! | 81 | IdLogDue: time, room id | empty: one per `IdLog`, no later than its oldest chunk is due | shard |
 //! | 82 | IdChunk: room id, chunk | `IdChunkRow` | shard |
 //! | 83 | IdIndex: room id, depth and first position | `IdIndexRow` | shard |
-//! | 128 | Root | `ClusterRoot`; none until there is one | meta |
+//! | 128 | Root | `ClusterRoot`: the root of the certificates, if the cluster had one before its access log | meta |
 //! | 129 | Certificates: fingerprints of key and root | `CertificatesRow` | meta |
 //! | 130 | OlderClients: handle | `OlderClientsRow` | meta |
 //! | 131 | KeyEnd: fingerprint of the root, key id | `KeyEndProof`: the key's newest end | meta |
+//! | 132 | AccessHead | `AccessHead`; none until the access log has begun | meta |
+//! | 133 | AccessRecord: height | `AccessRecordRow` | meta |
+//! | 134 | LoggedRoot | `LoggedRoot` | meta |
+//! | 135 | LoggedUser: handle | `LoggedUser` | meta |
+//! | 136 | LoggedKey: key id | `LoggedKey` | meta |
+//! | 137 | LoggedInvitation: handle | `LoggedInvitation`: an open one | meta |
+//! | 138 | UnsealedEnd: key id | empty: an opening has ended the key or device without an entry in the log | meta |
+//! | 139 | ReducedKey: key id | empty: the key has lost a right that a certificate may state | meta |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -249,7 +257,7 @@ pub enum Key<'a> {
     IdChunk(RoomId, u64),
     /// A page of the index of a room's message ids. The number has the page's depth above its first position.
     IdIndex(RoomId, u64),
-    /// The cluster's root of trust.
+    /// The root of trust of the certificates, which the access log has replaced.
     Root,
     /// The certificates of a user key under one root of trust. The fields are the fingerprints of the key and the root.
     Certificates([u8; 32], [u8; 32]),
@@ -257,6 +265,22 @@ pub enum Key<'a> {
     OlderClients(&'a str),
     /// The newest end of a key. The fields are the fingerprint of the root of trust, and the key's id.
     KeyEnd([u8; 32], [u8; 16]),
+    /// The height and hash of the access log.
+    AccessHead,
+    /// A record of the access log, by its height.
+    AccessRecord(u64),
+    /// The root according to the access log.
+    LoggedRoot,
+    /// A user according to the access log.
+    LoggedUser(&'a str),
+    /// A key or a device that the access log has named, by its id.
+    LoggedKey([u8; 16]),
+    /// An open invitation according to the access log, by the invited handle.
+    LoggedInvitation(&'a str),
+    /// Marks a key or a device that the opening of a restored cluster has ended without an entry in the access log.
+    UnsealedEnd([u8; 16]),
+    /// Marks a user key that has lost a right which its certificates may still state.
+    ReducedKey([u8; 16]),
 }
 
 /// The first byte of each kind of key.
@@ -340,6 +364,14 @@ pub mod ordinal {
     pub const CERTIFICATES: u8 = 129;
     pub const OLDER_CLIENTS: u8 = 130;
     pub const KEY_END: u8 = 131;
+    pub const ACCESS_HEAD: u8 = 132;
+    pub const ACCESS_RECORD: u8 = 133;
+    pub const LOGGED_ROOT: u8 = 134;
+    pub const LOGGED_USER: u8 = 135;
+    pub const LOGGED_KEY: u8 = 136;
+    pub const LOGGED_INVITATION: u8 = 137;
+    pub const UNSEALED_END: u8 = 138;
+    pub const REDUCED_KEY: u8 = 139;
 }
 
 impl<'a> Key<'a> {
@@ -364,6 +396,14 @@ impl<'a> Key<'a> {
             Self::Certificates(..) => ordinal::CERTIFICATES,
             Self::OlderClients(_) => ordinal::OLDER_CLIENTS,
             Self::KeyEnd(..) => ordinal::KEY_END,
+            Self::AccessHead => ordinal::ACCESS_HEAD,
+            Self::AccessRecord(_) => ordinal::ACCESS_RECORD,
+            Self::LoggedRoot => ordinal::LOGGED_ROOT,
+            Self::LoggedUser(_) => ordinal::LOGGED_USER,
+            Self::LoggedKey(_) => ordinal::LOGGED_KEY,
+            Self::LoggedInvitation(_) => ordinal::LOGGED_INVITATION,
+            Self::UnsealedEnd(_) => ordinal::UNSEALED_END,
+            Self::ReducedKey(_) => ordinal::REDUCED_KEY,
             Self::EndedDevice(..) => ordinal::ENDED_DEVICE,
             Self::RoomCount(_) => ordinal::ROOM_COUNT,
             Self::Room(_) => ordinal::ROOM,
@@ -432,7 +472,10 @@ impl<'a> Key<'a> {
         let number = u64::to_be_bytes;
         let head = &[self.ordinal()][..];
         match *self {
-            Self::Group | Self::Cluster | Self::Quotas | Self::Root => head.to_vec(),
+            Self::Group | Self::Cluster | Self::Quotas | Self::Root | Self::AccessHead | Self::LoggedRoot => {
+                head.to_vec()
+            }
+            Self::LoggedKey(id) | Self::UnsealedEnd(id) | Self::ReducedKey(id) => [head, &id].concat(),
             Self::Certificates(key, root) => [head, &key, &root].concat(),
             Self::KeyEnd(root, id) => [head, &root, &id].concat(),
             Self::EndedDevice(room, device) => [head, &room.0, &device.0].concat(),
@@ -441,6 +484,8 @@ impl<'a> Key<'a> {
             | Self::Invitation(name)
             | Self::RoomCount(name)
             | Self::OlderClients(name)
+            | Self::LoggedUser(name)
+            | Self::LoggedInvitation(name)
             | Self::Subject(name)
             | Self::LockPauses(name)
             | Self::DeviceList(name)
@@ -485,7 +530,9 @@ impl<'a> Key<'a> {
             Self::BackedUpKey(name, version, session) => {
                 [head, name.as_bytes(), &[0], &number(version), &session].concat()
             }
-            Self::Segment(at) | Self::Audit(at) | Self::SkippedRevisions(at) => [head, &number(at)].concat(),
+            Self::Segment(at) | Self::Audit(at) | Self::AccessRecord(at) | Self::SkippedRevisions(at) => {
+                [head, &number(at)].concat()
+            }
             Self::Answers(room, producer, page) => [head, &room.0, &producer.0, &number(page)].concat(),
             Self::RetentionDue(at, room) | Self::IdsDue(at, room) | Self::IdLogDue(at, room) => {
                 [head, &number(at), &room.0].concat()
@@ -546,6 +593,14 @@ impl<'a> Key<'a> {
             ordinal::CERTIFICATES => Self::Certificates(rest.array()?, rest.array()?),
             ordinal::OLDER_CLIENTS => Self::OlderClients(rest.name()?),
             ordinal::KEY_END => Self::KeyEnd(rest.array()?, rest.array()?),
+            ordinal::ACCESS_HEAD => Self::AccessHead,
+            ordinal::ACCESS_RECORD => Self::AccessRecord(rest.number()?),
+            ordinal::LOGGED_ROOT => Self::LoggedRoot,
+            ordinal::LOGGED_USER => Self::LoggedUser(rest.name()?),
+            ordinal::LOGGED_KEY => Self::LoggedKey(rest.array()?),
+            ordinal::LOGGED_INVITATION => Self::LoggedInvitation(rest.name()?),
+            ordinal::UNSEALED_END => Self::UnsealedEnd(rest.array()?),
+            ordinal::REDUCED_KEY => Self::ReducedKey(rest.array()?),
             ordinal::ENDED_DEVICE => Self::EndedDevice(RoomId(rest.array()?), DeviceId(rest.array()?)),
             ordinal::ROOM_COUNT => Self::RoomCount(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),

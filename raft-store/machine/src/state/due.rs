@@ -18,6 +18,7 @@ use super::{RoomState, entry_size_bytes, history, schedule, suspension, writers}
 use crate::apply::Machine;
 use crate::key::{Key, ordinal, range_of};
 use crate::level::SUCCESSION_LEVEL;
+use crate::meta::opening;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -106,6 +107,10 @@ fn find_due_deadlines(rows: &dyn Rows, clock: u8, now_ms: u64, rows_max: usize) 
 }
 
 pub(crate) fn apply_state_tick(step: &mut Step<'_>, tick: &StateTick) -> Result<CommandReply, Reject> {
+    // The author of a due schedule may have lost access in the lost period.
+    if opening::is_closed(&step.group) {
+        return Ok(done());
+    }
     if tick.ceiling_ms > 0 {
         rewind_schedules(step, tick.ceiling_ms);
     }
@@ -169,8 +174,11 @@ pub struct StateDeadlines {
 }
 
 impl Machine {
-    /// Returns the earliest times at which a `StateTick` has work to do. Call it only on a shard.
+    /// Returns the earliest times at which a `StateTick` has work to do. A closed shard has none. Call it only on a shard.
     pub fn state_deadlines(&self) -> StateDeadlines {
+        if self.is_closed() {
+            return StateDeadlines::default();
+        }
         let first = |clock| {
             let (from, to) = range_of(&[ordinal::STATE_DUE, clock]);
             let (key, _) = self.rows.scan(&from, &to, 1).pop()?;
@@ -185,7 +193,7 @@ impl Machine {
     /// Returns whether the next firing of any repeating schedule must move back, because the clocks were set back.
     /// `ceiling_ms` is an upper bound on the current time. Call it only on a shard.
     pub fn has_schedules_ahead(&self, ceiling_ms: u64) -> bool {
-        !find_schedules_planned_ahead(self.rows(), ceiling_ms, 1).is_empty()
+        !find_schedules_planned_ahead(self.rows(), ceiling_ms, 1).is_empty() && !self.is_closed()
     }
 
     /// Returns the user and device id of the author of each schedule that is due by the log time `log_ms`, or by

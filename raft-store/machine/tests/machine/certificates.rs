@@ -245,22 +245,15 @@ pub fn certified(log: &Log, user: &str) -> Result<Certified, CertificateError> {
     verify_certificates(CLUSTER, &key(ROOT), &key(user), &log.machine.certificates(key(user), key(ROOT)))
 }
 
-fn missing(log: &Log, user: &str) -> Option<UserCertificate> {
-    log.machine.missing_certificate(&log.machine.user(&user.parse().unwrap()).unwrap())
-}
-
 #[test]
 fn a_certificate_states_only_the_key_and_the_rights_that_its_user_has() {
     let mut log = rooted();
     for false_one in [admin("bob"), creator("bob", "ops"), UserCertificate { user: "bob".into(), ..member("eve") }] {
         assert_eq!(put(&mut log, "alice", &false_one), Some(ErrorCode::Invalid));
     }
-    assert_eq!(missing(&log, "bob"), Some(member("bob")));
     assert_eq!(put(&mut log, "alice", &member("bob")), None);
-    assert_eq!(missing(&log, "bob"), None);
 
     grant_bob(&mut log, "ops", false);
-    assert_eq!(missing(&log, "bob"), Some(creator("bob", "ops")));
     for _ in 0..2 {
         assert_eq!(put(&mut log, "alice", &creator("bob", "ops")), None);
     }

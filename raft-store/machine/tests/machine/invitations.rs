@@ -35,6 +35,7 @@ pub fn invite(log: &mut Log, admin: &str, user: &str, token: &str) -> Option<Err
         ..Invitation::default()
     };
     code(log.answer(Command::InvitationPut(InvitationPut {
+        record: None,
         request_id: derive::<16>(token).to_vec().into(),
         invitation: Some(Signed::sign(CLUSTER, &invitation, &[&admin.device_key, &key(token)])),
         proof: Some(admin.proof()),
@@ -47,7 +48,7 @@ pub fn invite(log: &mut Log, admin: &str, user: &str, token: &str) -> Option<Err
 pub fn accept(log: &mut Log, token: &str, user_key: &str) -> Option<ErrorCode> {
     let acceptance = Acceptance { user: "carol".into(), user_key: public(&key(user_key)) };
     let acceptance = Some(Signed::sign(CLUSTER, &acceptance, &[&key(token), &key(user_key)]));
-    code(log.answer(Command::InvitationAccept(InvitationAccept { acceptance, origin: "n1".into() })))
+    code(log.answer(Command::InvitationAccept(InvitationAccept { acceptance, origin: "n1".into(), record: None })))
 }
 
 pub fn withdraw(log: &mut Log, request: u8) -> Option<ErrorCode> {

@@ -173,11 +173,8 @@ fn only_a_key_that_is_given_up_ends_and_only_by_an_admin_who_stays() {
     assert_eq!(log.machine.root().unwrap().key_ends, 0);
 
     change(&mut log, "bob", UserRole::Member, UserStatus::Revoked);
-    let bob = log.machine.user(&"bob".parse().unwrap()).unwrap();
-    assert!(log.machine.lacks_key_end(&bob, &[]));
     assert_eq!(put_end(&mut log, "alice", &end_of("bob", Permanent)), Some(ErrorCode::Forbidden), "bob may return");
     assert_eq!(put_end(&mut log, "alice", &end_of("bob", Access)), None);
-    assert!(!log.machine.lacks_key_end(&bob, &[]));
     assert_eq!(certified(&log, "bob"), Err(CertificateError::Missing));
 
     let marks = log.machine.root().unwrap().key_ends;

@@ -4,6 +4,7 @@
 mod common;
 
 mod access;
+mod access_log;
 mod audit;
 mod backlog;
 mod batch;
@@ -27,6 +28,7 @@ mod keys;
 mod leases;
 mod names;
 mod oldest_client;
+mod opening;
 mod plaintext;
 mod publish;
 mod quotas;

@@ -483,6 +483,18 @@ fn a_restore_ends_locks_and_watches_and_tokens_rise_above_the_lost_ones() {
 }
 
 #[test]
+fn a_closed_shard_fires_no_schedule_until_it_is_opened() {
+    let mut scene = Scene::new();
+    scene.write(schedule("later", Times::AfterMs(SECOND)));
+    let history = crate::opening::close(&mut scene.log);
+
+    assert_eq!(scene.log.machine.state_deadlines(), unibus_machine::StateDeadlines::default());
+    assert!(scene.tick(MINUTE).is_empty());
+    scene.log.answer(crate::opening::open_unsigned(history));
+    assert_eq!(scene.tick(SECOND).len(), 1);
+}
+
+#[test]
 fn a_restore_counts_from_the_start_of_the_new_nodes() {
     let mut scene = Scene::new();
     let acquire = lasting(StateKind::Lock, "job", 300 * SECOND);

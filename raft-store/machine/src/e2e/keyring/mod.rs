@@ -34,6 +34,7 @@ use crate::e2e::keys;
 use crate::key::Key;
 use crate::level::{KEYRING_QUOTAS_LEVEL, REOPENED_JOBS_LEVEL, STATE_LEVEL};
 use crate::room::access::{self, RoomAccess};
+use crate::room::bar;
 use crate::room::closing;
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
@@ -218,7 +219,7 @@ fn parse_wraps(wraps: Vec<Wrap>) -> Result<Vec<ParsedWrap>, Reject> {
 /// valid wrap with garbage.
 fn store_wraps(step: &mut Step<'_>, room: RoomId, giver: DeviceId, wraps: Vec<ParsedWrap>) {
     for ParsedWrap { keyring, user, reader, ciphertext } in wraps {
-        let is_member = rows::exists(step.rows, &Key::Member(room, user.as_str()));
+        let is_member = bar::read_effective_member(step.rows, room, user.as_str()).is_some();
         if is_member || invitees::placeholder_device(step, room, &user) == Some(reader) {
             rows::put(step.rows, &Key::Wrap(room, keyring, reader, giver), &WrapRow { ciphertext });
         }

@@ -84,6 +84,14 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::Certificates([1; 32], [2; 32]), 129),
         (Key::OlderClients("alice"), 130),
         (Key::KeyEnd([1; 32], [2; 16]), 131),
+        (Key::AccessHead, 132),
+        (Key::AccessRecord(7), 133),
+        (Key::LoggedRoot, 134),
+        (Key::LoggedUser("alice"), 135),
+        (Key::LoggedKey([2; 16]), 136),
+        (Key::LoggedInvitation("alice"), 137),
+        (Key::UnsealedEnd([2; 16]), 138),
+        (Key::ReducedKey([2; 16]), 139),
     ]
 }
 

@@ -252,6 +252,7 @@ impl Story {
             }),
             "told" => Command::AccessChanged(AccessChanged {
                 is_home: false,
+                device_end_version: 0,
                 principal: words.at(0).into(),
                 version: words.number("version").unwrap(),
                 status: if words.get("status") == Some("revoked") { UserStatus::Revoked } else { UserStatus::Active }

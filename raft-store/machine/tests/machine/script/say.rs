@@ -39,6 +39,7 @@ impl Say {
         let line = match reply.reply.as_ref().unwrap() {
             CommandReply::Rejected(reject) => self.reject(reject),
             CommandReply::Done(_) => "done".into(),
+            CommandReply::Access(reply) => format!("access log at height {}", reply.height),
             CommandReply::Settled(answer) => format!("lost: {:?}", answer.lost),
             CommandReply::State(answer) => format!("{:?}", answer.outcome()),
             CommandReply::Lock(answer) => format!("held: {}", answer.is_held),
