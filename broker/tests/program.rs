@@ -217,7 +217,11 @@ fn an_admin_is_added_through_the_local_socket_of_a_node() {
         let said = String::from_utf8_lossy(&added.stdout);
         assert!(said.contains(words) && said.contains(&alice.public_card().fingerprint()), "{said}");
         let steps = String::from_utf8_lossy(&added.stderr);
-        assert!(steps.contains("unibusctl profile add alice") && steps.contains("trust init --user alice"), "{steps}");
+        assert!(
+            steps.contains("unibusctl profile add alice")
+                && steps.contains("another admin runs `unibusctl trust init`"),
+            "{steps}"
+        );
     }
     fs::write(&key, "no card").expect("written");
     assert!(failure(&add("n1")).contains("unibusctl identity new"));

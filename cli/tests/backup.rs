@@ -379,28 +379,24 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     let dev = Dev::start_in(home, "again");
     dev.ok("unibusctl profile use dev-2");
 
-    let said = dev.fails("unibusctl pub team new", &[0]);
+    dev.ok("unibusctl pub team new");
 
-    assert!(said.contains("from sequence 3 on are lost") && said.contains("gives bob no keys"), "{said}");
     assert_eq!(dev.ok("unibusctl sub team --from earliest --until-end --lines"), "kept\nnew\n");
-    let said = dev.fails("unibusctl pub team more", &[0]);
-    assert!(!said.contains("restored"), "the cut is said once: {said}");
-    assert!(said.contains("has lost the removal of bob"), "{said}");
-    let said = dev.fails("unibusctl kv put team key value && unibusctl kv share team", &[3]);
-    assert!(said.contains("no encryption keys were given to bob"), "{said}");
-    let said = dev.fails("unibusctl cert sign-restore --plan dev --since 1h", &[1]);
-    assert!(said.contains("not signed by a certificate authority that this client trusts"), "{said}");
-    dev.ok("unibusctl cert sign-restore --plan again --since 1h && unibusctl audit tail | grep cluster.sign-restore");
+    assert_eq!(dev.ok("unibusctl room member list team | cut -f1"), "admin\nrecovery\n");
+    assert_eq!(dev.fails("unibusctl pub team more >/dev/null", &[0]).matches("warning").count(), 0);
 }
 
-/// Returns a cluster that has lost the removal of `gone` from the room `team`. The admin's device has seen that
-/// removal, and the bundle of the service `notes` pins it as in 0.4.0. The service `other` is in no room.
-fn with_lost_removal() -> Dev {
+/// Returns a restored cluster whose backup lacks the removal of `gone` from the room `team`. The bundle of the service
+/// `notes` pins that removal as in 0.4.0. Unless the operator `has_journal`, nothing else remembers it.
+fn with_lost_removal(has_journal: bool) -> Dev {
     let lost = Dev::single();
-    lost.ok("unibusctl room create team && unibusctl service new gone --room team && unibusctl service new other");
+    lost.ok("unibusctl room create team && unibusctl service new gone --room team");
     lost.ok("unibusctl service new notes --room team --keeper notes.keeper && unibusctl backup create saved");
     lost.ok("unibusctl room member remove team gone --yes");
     pin_rooms_in(&lost, "notes.credentials");
+    if !has_journal {
+        lost.ok("rm -r data/unibus/keys");
+    }
     restore_at_another_port(lost)
 }
 
@@ -416,59 +412,25 @@ fn restore_at_another_port(lost: Dev) -> Dev {
 }
 
 #[test]
-fn every_command_in_a_room_warns_of_a_lost_removal_until_it_is_repeated() {
-    const REMEDY: &str = "unibusctl room member remove team gone";
-    let dev = with_lost_removal();
-    let commands = [
-        "unibusctl pub team new",
-        "unibusctl room member list team",
-        "unibusctl service new other --room team",
-        "unibusctl service new fresh$n --room team --keeper $n.keeper",
-        "unibusctl user invite dave$n --room team",
-    ];
-
-    for command in commands {
-        let said = dev.fails(&format!("n=1; {command}"), &[0]);
-        assert!(said.contains("[HISTORY_CUT]") && said.matches(REMEDY).count() == 1, "{command}: {said}");
-    }
-
-    dev.ok(&format!("{REMEDY} --yes"));
-    for command in commands {
-        assert!(!dev.fails(&format!("n=2; {command}"), &[0]).contains("HISTORY_CUT"), "{command}");
-    }
-}
-
-#[test]
-fn a_restore_is_not_accepted_without_naming_the_lost_removal() {
-    let dev = with_lost_removal();
-    dev.ok("unibusctl pub team new");
-
-    let said = dev.fails("unibusctl room accept-restore team --yes --json", &[0]);
-
-    assert!(said.contains("has lost the removal of gone"), "{said}");
-}
-
-#[test]
 fn pins_that_are_the_only_record_of_a_removal_are_not_discarded_in_silence() {
-    let dev = with_lost_removal();
-    let unaware = "UNIBUS_KEY_STORE=$PWD/unaware unibusctl";
+    let dev = with_lost_removal(false);
     let node = dev.ok("unibusctl profile show --json | grep -o '127[^\"]*' | head -n1");
     let as_service = format!("UNIBUS_NODES={} UNIBUS_CREDENTIALS_FILE=notes.credentials unibusctl", node.trim());
     let said = dev.fails(&format!("{as_service} pub team secret"), &[1]);
     assert!(said.contains("have removed again any members"), "{said}");
-    let refresh = format!("{unaware} service refresh notes.credentials");
+    let refresh = "unibusctl service refresh notes.credentials";
 
-    let said = dev.fails(&refresh, &[0]);
+    let said = dev.fails(refresh, &[0]);
 
     let warning = said.lines().find(|line| line.contains("[HISTORY_CUT] team: the discarded pins"));
     assert!(warning.is_some_and(|it| it.contains("can read: admin, gone, notes")), "{said}");
-    assert!(!dev.fails(&refresh, &[0]).contains("HISTORY_CUT"));
+    assert!(!dev.fails(refresh, &[0]).contains("HISTORY_CUT"));
     dev.ok(&format!("{as_service} pub team public"));
 }
 
 #[test]
-fn an_extract_readmits_nobody_whose_removal_only_this_device_knows() {
-    let dev = with_lost_removal();
+fn an_extract_readmits_nobody_whose_removal_a_restore_had_lost() {
+    let dev = with_lost_removal(true);
     dev.ok("unibusctl room remove team --yes");
 
     for room in ["copy", "team"] {
@@ -492,46 +454,51 @@ fn an_extract_keeps_a_member_who_was_removed_and_added_again() {
 
 #[test]
 fn a_rotation_does_not_discard_the_only_pin_of_a_removal_in_silence() {
-    let dev = with_lost_removal();
+    let dev = with_lost_removal(false);
 
-    let said = dev.fails("UNIBUS_KEY_STORE=$PWD/unaware unibusctl service rotate notes", &[0]);
+    let said = dev.fails("unibusctl service rotate notes", &[0]);
 
     assert!(said.contains("team: the discarded pins") && said.contains("can read: admin, gone, notes"), "{said}");
 }
 
 #[test]
-fn a_device_whose_revocation_is_lost_gets_no_keys_from_its_revoker_and_is_named() {
+fn a_device_that_was_revoked_after_the_backup_stays_revoked() {
     let lost = Dev::single();
     let added = lost.ok("unibusctl room create team && unibusctl device add --out laptop.identity --json | tail -n1");
     let added: serde_json::Value = serde_json::from_str(added.lines().last().unwrap()).unwrap();
     let laptop = added["device"].as_str().unwrap();
-    let remedy = format!("unibusctl device revoke {laptop}");
-    lost.ok(&format!("unibusctl backup create saved && {remedy} --yes"));
+    lost.ok(&format!("unibusctl backup create saved && unibusctl device revoke {laptop} --yes"));
     let dev = restore_at_another_port(lost);
     let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
     dev.ok(&format!("unibusctl profile add laptop --identity laptop.identity --ca dev/n1/client-ca.crt --node {node}"));
-    let commands = ["unibusctl pub team secret", "unibusctl trust show team"];
 
-    for command in commands {
-        let said = dev.fails(command, &[0]);
-        assert_eq!(said.matches(&remedy).count(), 1, "{command}: {said}");
-    }
+    let said = dev.fails("unibusctl --profile laptop sub team --from earliest --until-end", &[4]);
 
-    let read = dev.ok("unibusctl --profile laptop sub team --from earliest --until-end 2>&1 || true");
-    assert!(read.contains("has not given this device the key") && !read.contains("secret"), "{read}");
-    dev.ok(&format!("{remedy} --yes"));
-    for command in commands {
-        assert!(!dev.fails(command, &[0]).contains("HISTORY_CUT"), "{command}");
-    }
+    assert!(said.contains("revoked"), "{said}");
 }
 
 #[test]
-fn a_service_that_a_restore_has_lost_is_created_again_for_its_deployed_bundle() {
+fn an_extract_readmits_nobody_whose_removal_only_the_journal_knows() {
+    let lost = Dev::single();
+    lost.ok("unibusctl room create team --plaintext && unibusctl service new gone --room team");
+    lost.ok("unibusctl backup create before && unibusctl room remove team --yes && unibusctl backup create saved");
+    // The nodes of the restored cluster do not know the second room, and a plaintext room has no pins.
+    lost.ok("unibusctl backup extract before team --as team && unibusctl backup create later");
+    lost.ok("unibusctl room member remove team gone --yes");
+    let dev = restore_at_another_port(lost);
+
+    let said = dev.fails("unibusctl backup extract later team --as team", &[0]);
+
+    assert!(said.contains("stay removed: gone"), "{said}");
+}
+
+#[test]
+fn a_service_that_no_journal_remembers_is_created_again_for_its_deployed_bundle() {
     const CREATE: &str = "unibusctl --profile dev service new search --room config:reader --keeper search.keeper";
     const READ: &str = "UNIBUS_CREDENTIALS_FILE=deployed unibusctl kv get config HOST";
     let lost = Dev::start();
     lost.ok("unibusctl room create config && unibusctl kv put config HOST db1 && unibusctl backup create saved");
-    lost.ok(&format!("{CREATE} && cp -p search.credentials deployed"));
+    lost.ok(&format!("{CREATE} && cp -p search.credentials deployed && rm -r data/unibus/keys"));
     let home = lost.stop();
     home.ok("unibus-node restore saved --hosts cluster.toml --ca dev/ca --out again");
     fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();

@@ -124,7 +124,8 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     let node = format!("127.0.0.1:{}", site.ports[0].client);
     site.ok("unibusctl identity new later");
     site.ok(&format!("unibusctl profile add later --identity later.identity --ca ann.ca.crt --node {node}"));
-    site.refuses(&format!("UNIBUS_PROFILE=later {INSTALL}"), "the nodes run, but refuse the profile later");
+    site.refuses(INSTALL, "the nodes run, but the cluster stays closed");
+    site.refuses(&format!("UNIBUS_PROFILE=later {INSTALL} --yes"), "the nodes run, but refuse the profile later");
     site.ok(INSTALL);
     assert_eq!(site.home.read("jobs.in"), "one");
     assert_eq!(site.user_connections("n2"), "600\n");

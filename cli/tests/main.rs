@@ -19,6 +19,7 @@ mod layers;
 mod live;
 mod node;
 mod offline;
+mod opening;
 mod org;
 mod plaintext;
 mod queues;

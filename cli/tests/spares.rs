@@ -118,6 +118,7 @@ fn nodes_that_a_recovery_has_removed_lose_and_get_spares() {
         .home
         .ok("UNIBUS_NODE_DATA_DIR=$PWD/n1 unibus-node recover --bundle nodes.bundle --name n1 --others-are-lost");
     cluster.start("n1", "127.0.0.1");
+    cluster.home.ok("unibusctl trust open --yes");
     cluster.wait_until_healthy();
 
     let home = &cluster.home;
@@ -207,6 +208,7 @@ fn a_backup_is_restored_into_the_blank_directories_of_waiting_nodes() {
     assert!(home.fails(&fill("cat n3.tar", "n3"), &[1]).contains("expected a blank directory"));
     cluster.start("n3", "127.0.0.1");
 
+    cluster.home.ok("unibusctl trust open --plan new --yes");
     cluster.wait_until_healthy();
     assert_eq!(cluster.home.ok("unibusctl node spares --plan new"), "n1\t3\nn2\t3\nn3\t3\n");
     assert_eq!(cluster.home.read("a.b"), "one");

@@ -73,7 +73,7 @@ fn dev_resumes_whatever_became_of_its_admin() {
     let steps = printed(&String::from_utf8(added.stderr).unwrap());
     assert_eq!(steps.len(), 2, "a profile, and a look: {steps:?}");
     steps.iter().for_each(|step| drop(dev.ok(step)));
-    dev.ok("UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials unibusctl trust init --user carol --yes");
+    dev.ok("UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials unibusctl trust init --yes");
     dev.ok("mkdir new && unibusctl identity new admin --out new");
     dev.ok("unibusctl --profile carol user rekey admin --key new/admin.pub --yes");
     let dev = start(dev.stop(), "dev");
@@ -146,9 +146,8 @@ fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
     let steps = printed(&said);
     assert_eq!(steps.last().map(String::as_str), Some("unibus-node install cluster.toml"), "{said}");
     let _node = run("n1");
-    until("n1 goes on alone", || home.sh("unibusctl status").status.success());
     for step in &steps[..steps.len() - 1] {
-        sh(&step.replace("TIME", "1h"));
+        sh(&format!("{step} --yes"));
     }
     let [read, _] = sh("unibusctl sub ops.log --from earliest --until-end --raw");
     assert_eq!(read, "before");

@@ -26,6 +26,7 @@ class RestoredCluster:
         authority = Path("restored/n1/client-ca.crt").absolute()
         self.service = f"export UNIBUS_CA_FILE={authority} UNIBUS_NODES=127.0.0.1:{port}"
         self.admin = f"{self.service} UNIBUS_IDENTITY_FILE={admin_identity}"
+        shell(f"{self.admin}; unibusctl trust open --plan restored --yes")
 
     def bodies(self, subject: str) -> bytes:
         command = f"{self.admin}; unibusctl sub {subject} --from earliest --until-end --raw"

@@ -33,9 +33,15 @@ OLD_COMPOSE = "1220858b"
 # Compose must work for a user that the image does not know.
 DEVELOPER = 1234
 # The default time limits would judge the machine's speed. The API server would pass `exec` and `logs` to a kubelet.
+# No terminal answers the question that opens a cluster.
 PRELUDE = f"""unibusctl() {{
   if [ "$1" = check ]; then set -- "$@" --warn {TIMEOUT}s --critical {TIMEOUT}s; fi
+  if [ "$1 ${{2-}}" = "trust open" ]; then set -- "$@" --yes; fi
   command unibusctl --timeout {TIMEOUT}s "$@"
+}}
+unibus-node() {{
+  if [ "$1" = install ] && [ -d lost-plan ]; then set -- "$@" --yes; fi
+  command unibus-node "$@"
 }}
 kubectl() {{
   case $1 in

@@ -61,6 +61,6 @@ unibusctl backup create backups/
 for host in "${hosts[@]}"; do on "$host" 'systemctl stop unibus-node && rm -rf /var/lib/unibus /srv/unibus/*'; done
 mv plan lost-plan
 unibus-node restore backups/ --hosts cluster.toml --ca lost-plan/ca
-unibus-node install cluster.toml
+unibus-node install cluster.toml --yes
 unibusctl sub jobs.invoices --from earliest --until-end | grep 'invoice 4711' || fail "the message is not restored"
 needs_nothing || fail "something needs attention: $(unibusctl status)"

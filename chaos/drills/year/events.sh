@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154
 # The events of the drill. Each function `event_NAME` causes one, plays its block of the page, does the steps that the
-# page gives in prose, and checks the outcome. `repeat_NAME` is due after a restore to a backup from before that event.
+# page gives in prose, and checks the outcome. `check_NAME` must also hold after a restore to a backup from before
+# that event.
 
 # back_up NAME: takes the daily backup, and keeps a copy of it under that name, with the state of the audit.
 back_up() {
@@ -37,13 +38,18 @@ event_colleague() {
 
   play 'A colleague leaves'
 
-  is_refused revoked as_person bob room list || fail 'Bob still has access'
+  check_colleague
   [ "$(as_person carol consume team.reports reports --until-empty --lines)" = waiting ] ||
     fail "Carol does not get exactly Bob's waiting job"
   as_person carol room member add team.reports alice
 }
 
-repeat_colleague() { event_colleague; }
+check_colleague() {
+  is_refused revoked as_person bob room list || fail 'Bob still has access'
+  as_person carol room member list team.reports | tee "$work/members"
+  grep -qP '^carol\tadmin' "$work/members" || fail "Carol lacks Bob's role"
+  expect_none 'Bob is still a member' grep -w bob <(cut -f 1 "$work/members")
+}
 
 event_laptop() {
   mkdir "$work/thief"
@@ -52,16 +58,10 @@ event_laptop() {
   play "An admin's laptop is lost"
 
   as_person thief profile add alice --identity "$work/thief/alice.identity" --ca alice.ca.crt --node "${address[n1]}:7400"
-  check_new_laptop
+  check_laptop
 }
 
-repeat_laptop() {
-  with_bundle plan/recovery.credentials user rekey alice --identity alice.identity --yes
-  unibus-node install cluster.toml
-  check_new_laptop
-}
-
-check_new_laptop() {
+check_laptop() {
   local room
   is_refused 'another key' as_person thief room list || fail 'the lost laptop still has access'
   for room in invoices receipts config; do unibusctl room member add shop.$room carol; done
@@ -69,17 +69,16 @@ check_new_laptop() {
 
 event_leak() {
   cp billing.credentials "$work/leaked"
-  rotate_leaked_bundle
-}
 
-repeat_leak() { rotate_leaked_bundle; }
-
-rotate_leaked_bundle() {
   play 'A bundle leaks'
 
-  is_refused revoked with_bundle "$work/leaked" room list || fail 'the leaked bundle still works'
   await_new_orders
   deploy billing
+  check_leak
+}
+
+check_leak() {
+  is_refused revoked with_bundle "$work/leaked" room list || fail 'the leaked bundle still works'
   # Repeats a result as after a lost acknowledgement. The audit finds it twice if the new secret has ids of its own.
   with_bundle billing.credentials pub shop.invoices "$(tail -n 1 "$work/finished")" --id "$(tail -n 1 "$work/finished")"
 }
@@ -89,10 +88,9 @@ event_service() {
   grep -qx db1.internal "$work/output" || fail 'the new service does not read the configuration'
 }
 
-repeat_service() {
-  cp search.credentials "$work/deployed"
-  event_service
-  cmp search.credentials "$work/deployed" || fail 'the deployed bundle was replaced'
+check_service() {
+  [ "$(with_bundle search.credentials kv get shop.config DB_HOST)" = db1.internal ] ||
+    fail 'the new service does not read the configuration'
 }
 
 event_move() {
@@ -160,17 +158,18 @@ event_room() {
   deploy billing
 }
 
-repeat_room() {
+# A worker of a single room ends with that room, and a supervisor starts it again.
+check_room() {
   until_ok 90 'the worker does not notice that its room is gone' has_ended billing
   deploy billing
 }
 
 event_restore() {
   go_back_after lose_disks "${!address[@]}"
-  if [ "$backup" = laptop ]; then
-    is_refused 'refuse the profile' try 'All hosts are lost' || fail 'a key from after the backup is not refused'
-  else
-    play 'All hosts are lost'
-  fi
-  if [ "$backup" != restore ] && declare -F "repeat_$backup" >/dev/null; then "repeat_$backup"; fi
+
+  play 'All hosts are lost'
+
+  [ "$(grep -c 'to continue' "$work/output")" = 1 ] || fail 'the restore does not ask exactly once'
+  rm -r lost-plan
+  if declare -F "check_$backup" >/dev/null; then "check_$backup"; fi
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::dev::{Home, NodeProcess, until};
+use crate::dev::{Home, NodeProcess};
 
 const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.4.0.tar.gz");
 /// The encrypted rooms of the service `web`, each with the message `before`.
@@ -35,7 +35,7 @@ impl Old {
             for user in admin bob; do
                 unibusctl profile add $user --identity $user.identity --ca plan/n1/client-ca.crt --node $(cat address)
             done; unibusctl profile use admin"#);
-        until("the node serves", || home.sh("unibusctl user list").status.success());
+        home.ok("unibusctl trust open --yes");
         Self { node, home }
     }
 
@@ -99,7 +99,6 @@ fn a_refused_trust_init_changes_nothing() {
 
     let question = old.refused("unibusctl trust init", "add --yes");
     old.refused("bob trust init --yes", "admin");
-    old.refused("unibusctl trust init --yes --user bob", "omit --user");
     old.refused("unibusctl trust init --yes --out bob.identity", "was not overwritten");
     old.refused("unibusctl trust init --yes --out stick/root", "the directory stick does not exist");
 
