@@ -21,14 +21,6 @@ fn notes(node: &Node, line: &str) -> String {
     said.err
 }
 
-/// Runs a line that must be partly done, and returns its standard error.
-#[track_caller]
-fn left_undone(node: &Node, line: &str) -> String {
-    let said = node.shell(line);
-    assert_eq!(said.code, Some(3), "{line}: {said:?}");
-    said.err
-}
-
 /// Returns the user and the kind of each key that `trust show` lists, with a `-` before those that read nothing.
 fn keys(node: &Node, room: &str) -> Vec<String> {
     let shown: Value = serde_json::from_str(&node.ok(&format!("trust show {room} --json"))).unwrap();
@@ -39,12 +31,6 @@ fn keys(node: &Node, room: &str) -> Vec<String> {
     let mut keys: Vec<_> = shown["keys"].as_array().unwrap().iter().map(describe).collect();
     keys.sort();
     keys
-}
-
-/// Returns the number of items of the kind `unended` under "Needs attention".
-fn unended(node: &Node) -> u64 {
-    let status: Value = serde_json::from_str(&node.ok("status --json")).unwrap();
-    status["attention"]["totals"]["unended"].as_u64().unwrap_or(0)
 }
 
 const BILLING: &str = "UNIBUS_CREDENTIALS_FILE=billing.credentials u";
@@ -80,54 +66,45 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
     };
     create("earlier");
 
-    assert!(left_undone(&node, "u user role ann member --yes").contains("certify again: billing"));
-    node.ok("trust init --user ann --yes");
+    node.ok("user role ann member --yes");
     create("later");
     notes(&node, &format!("{BILLING} pub earlier accepted"));
-    assert!(node.shell(&format!("{BILLING} pub later refused")).err.contains("lacks a certificate"));
+    assert!(node.shell(&format!("{BILLING} pub later refused")).err.contains("trust room later"));
 
-    // A script certifies nothing unless it agrees.
-    assert!(left_undone(&node, "u user revoke ann").contains("KEY_NOT_ENDED"));
-    node.ok("trust init --user ann --yes");
+    assert!(notes(&node, "u user revoke ann").contains("ann added billing as member"));
     notes(&node, &format!("{BILLING} pub earlier accepted"));
-    assert_eq!(unended(&node), 2, "ann is still an admin of both rooms");
 
     node.ok("user reinstate ann");
     notes(&node, &format!("{BILLING} pub earlier again"));
     assert_eq!(node.ok("--profile ann sub earlier --last 1 --until-end --raw").trim(), "again");
-    assert_eq!(unended(&node), 0);
 }
 
 #[test]
-fn yes_vouches_for_nothing_that_a_stolen_key_has_signed() {
+fn the_end_of_a_stolen_key_names_the_users_that_it_has_added() {
     let node = with_people();
     node.ok(
         "user role bob admin --yes && u identity new eve && u --profile bob user add eve --key eve.pub --role admin",
     );
-    let is_adopted = || node.ok("trust show --user alice").contains("eve");
     node.ok("identity new bob --out new");
 
-    for command in ["user revoke bob", "user role bob member", "user rekey bob --key new/bob.pub", "trust init"] {
-        let said = node.shell(&format!("u {command} --yes")).err;
-        assert!(said.contains("eve") && said.contains("trust init --user bob"), "{command}: {said}");
-        assert!(!is_adopted(), "{command}");
+    for command in ["user revoke bob", "user rekey bob --key new/bob.pub"] {
+        let said = notes(&node, &format!("u {command} --yes"));
+        assert!(said.contains("bob added eve as admin; if that was a thief: unibusctl user revoke eve"), "{said}");
     }
 
-    node.ok("trust init --user bob --yes");
-    assert!(is_adopted());
+    node.ok("user revoke eve");
+    assert!(!node.ok("trust show --user bob").contains("eve"));
 }
 
 #[test]
-fn a_revocation_by_apply_certifies_nothing_without_consent() {
+fn a_revocation_by_apply_names_the_users_that_the_key_has_added() {
     let node = with_people();
     node.ok("user role ann admin --yes && u --profile ann service new intruder");
     node.ok("export | sed '/^.users.ann.$/a revoked = true' >org.toml");
 
-    let said = left_undone(&node, "u apply org.toml --remove users");
+    let said = notes(&node, "u apply org.toml --remove users");
 
-    for expected in ["certify again: ", "intruder", "KEY_NOT_ENDED", "trust init --user ann"] {
-        assert!(said.contains(expected), "{expected}: {said}");
-    }
+    assert!(said.contains("unibusctl user revoke intruder"), "{said}");
     assert!(node.shell("u --profile ann room list").code != Some(0), "the nodes enforce the revocation");
 }
 
@@ -142,14 +119,11 @@ fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
     );
     node.ok("--profile laptop room member add minutes bob");
 
-    let said = left_undone(&node, &format!("u --profile ann device revoke {} --yes", laptop.trim()));
-    for expected in ["added bob", "key backup create --replace", "KEY_NOT_ENDED", "trust init --user ann"] {
+    let said = notes(&node, &format!("u --profile ann device revoke {} --yes", laptop.trim()));
+    for expected in ["added bob", "key backup create --replace"] {
         assert!(said.contains(expected), "{expected}: {said}");
     }
     assert!(node.ok("--profile ann trust show").contains("ended"));
-    assert_eq!(unended(&node), 1);
-    node.ok("trust init --user ann --yes");
-    assert_eq!(unended(&node), 0);
 
     node.ok("--profile ann pub minutes later && u --profile ann device add --out other.identity");
     notes(
@@ -164,7 +138,7 @@ fn a_revoked_device_is_recorded_and_what_it_has_signed_is_named() {
 #[test]
 fn a_person_refuses_the_room_of_an_uncertified_creator() {
     let node = with_people();
-    add_uncertified(&node, "stranger", "member");
+    add_uncertified(&node, "stranger");
     node.ok("--profile stranger room create cards && u --profile stranger room member add cards bob");
 
     refused(&node, "--profile bob pub cards 4111", "may have invented the room");
@@ -175,15 +149,15 @@ fn a_person_refuses_the_room_of_an_uncertified_creator() {
 }
 
 #[test]
-fn yes_carries_no_user_of_a_stolen_root_over_to_its_successor() {
+fn a_replacement_names_the_users_that_a_stolen_root_has_added() {
     let node = with_people();
     node.ok(
         "identity new eve && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user add eve --key eve.pub --role admin",
     );
 
-    assert!(left_undone(&node, "u trust init --replace --yes").contains("trust init --user eve"));
+    let said = notes(&node, "u trust init --replace --yes");
 
-    assert!(!node.ok("trust show --user alice").contains("eve"));
+    assert!(said.contains("unibusctl user revoke eve") && !said.contains("user revoke alice"), "{said}");
 }
 
 #[test]

@@ -282,7 +282,7 @@ fn a_refresh_keeps_the_rules_of_a_bundle() {
 }
 
 #[test]
-fn a_new_key_uses_the_rooms_that_the_earlier_one_created_unless_that_leaked() {
+fn a_new_key_uses_the_rooms_that_the_earlier_one_created_and_a_leak_names_their_members() {
     let dev = Dev::single();
     for name in ["billing", "robbed"] {
         dev.ok(&format!("unibusctl service new {name}"));
@@ -291,18 +291,16 @@ fn a_new_key_uses_the_rooms_that_the_earlier_one_created_unless_that_leaked() {
         dev.ok(&with(name, &format!("kv put {name}.own limit 10")));
         dev.ok(&with(name, &format!("room create {name}.plain --plaintext --private")));
     }
-    assert!(dev.fails("unibusctl service rotate billing", &[2]).contains("certify its room billing.plain"));
+    dev.ok(&format!("unibusctl service new mole && {}", with("robbed", "room member add robbed.own mole")));
 
     for _ in 0..2 {
         dev.ok("unibusctl service rotate billing --yes");
         assert_eq!(dev.ok(&with("billing", "kv get billing.own limit")), "10");
         dev.ok(&with("billing", "pub billing.plain hello"));
     }
-    assert!(dev.fails("unibusctl service rotate robbed --leaked --yes", &[3]).contains("trust room robbed.own"));
-    dev.fails("unibusctl trust init --yes", &[3]);
-    dev.fails(&with("robbed", "kv get robbed.own limit"), &[4]);
-    dev.ok("unibusctl trust room robbed.own --yes");
-    dev.ok(&with("robbed", "pub robbed.own hello"));
+    let said = dev.fails("unibusctl service rotate robbed --leaked --yes", &[3]);
+    assert!(said.contains("unibusctl room member remove robbed.own mole"), "{said}");
+    assert_eq!(dev.ok(&with("robbed", "kv get robbed.own limit")), "10");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Users leave, lose their keys and return, and their work goes on.
 
 use crate::dev::until;
-use crate::trust::{node_with, refused, unvouched};
+use crate::trust::{node_with, refused};
 
 #[test]
 fn a_successor_gets_rooms_schedules_and_waiting_jobs() {
@@ -23,7 +23,6 @@ fn a_successor_gets_rooms_schedules_and_waiting_jobs() {
     bob("whoami");
     let said = node.shell("u user revoke bob");
     assert!(said.err.contains("jobs: role admin; other admins: ann; schedules: later"), "{said:?}");
-    node.ok("trust init --user bob --yes");
     assert!(node.ok("--profile ann schedule list jobs").contains("suspended: bob may no longer publish"));
     refused(&node, "user hand-over bob --to carol", "jobs: ask ann to run");
     refused(&node, "--profile ann user hand-over carol --to bob", "user reinstate bob");
@@ -67,8 +66,7 @@ fn a_new_key_gets_rooms_values_and_schedules_back() {
     node.ok("room create former && u room member add former bob && u room member remove former bob");
 
     refused(&node, "user rekey bob --identity bob.identity", "has this key already");
-    unvouched(&node, "identity new bob --out new && u user rekey bob --identity new/bob.identity");
-    node.ok("trust init --user bob --yes");
+    node.ok("identity new bob --out new && u user rekey bob --identity new/bob.identity");
     assert_eq!(node.ok("user rekey bob --identity new/bob.identity"), "bob\tmember\tactive\n");
     refused(&node, "user readmit bob --key bob.pub", "not the user's current key");
 
@@ -89,8 +87,8 @@ fn a_freed_subject_is_not_followed_unasked() {
     refused(&node, "--profile bob room remove team", "1 key, 0 schedules");
     refused(&node, "room remove team --force --yes", "ask bob");
 
-    unvouched(&node, "identity new bob --out new && u user rekey bob --key new/bob.pub");
-    node.ok("trust init --user bob --yes && cp new/bob.identity bob.identity");
+    node.ok("identity new bob --out new && u user rekey bob --key new/bob.pub");
+    node.shell("cp new/bob.identity bob.identity");
     assert!(node.ok("--profile bob room list 2>&1").contains("your role belongs to your earlier key"));
     refused(&node, "--profile bob room member add team alice", "room remove team --force");
     refused(&node, "--profile ann room remove team --force --yes", "not an admin of the cluster");
@@ -108,10 +106,10 @@ fn the_audit_log_is_followed() {
     let node = node_with(&["bob"]);
     std::thread::scope(|scope| {
         scope.spawn(|| node.shell("u audit tail -n 1 --follow | sed -u 2q >followed"));
-        until("the first entry is printed", || node.shell("cat followed").out.contains("user.certify"));
+        until("the first entry is printed", || node.shell("cat followed").out.contains("user.add"));
         node.ok("user revoke bob");
     });
-    assert_eq!(node.shell("cut -f 4 followed").out, "user.certify\nuser.change\n");
+    assert_eq!(node.shell("cut -f 4 followed").out, "user.add\nuser.change\n");
 }
 
 #[test]

@@ -20,13 +20,10 @@ pub fn node_with(people: &[&str]) -> Node {
     node
 }
 
-/// Adds a user with a profile through the node's local socket, which certifies nobody. Returns the key's fingerprint.
-pub fn add_uncertified(node: &Node, name: &str, role: &str) -> String {
+/// Adds an admin with a profile through the node's local socket, so that the access log lacks the user. Returns the key's fingerprint.
+pub fn add_uncertified(node: &Node, name: &str) -> String {
     let key = node.ok(&format!("identity new {name}"));
     node.ok(&format!("--version && unibus-node admin add --config dev/n1/node.toml --key {name}.pub"));
-    if role != "admin" {
-        node.ok(&format!("user role {name} {role}"));
-    }
     add_profile(node, name);
     key.trim().into()
 }
@@ -43,11 +40,10 @@ fn verify_bob(node: &Node, profile: &str) {
 }
 
 #[test]
-fn a_compared_key_without_a_signed_end_is_replaced_only_by_comparing_again() {
+fn a_compared_key_gives_way_to_one_that_an_admin_has_signed_and_the_device_warns() {
     let node = node_with(&["ann", "bob", "eve"]);
     verify_bob(&node, "ann");
-    node.ok("user role eve admin && u identity new bob --out new && u --profile bob room create notes");
-    unvouched(&node, "--profile eve user rekey bob --key new/bob.pub");
+    node.ok("user role eve admin && u identity new bob --out new && u --profile eve user rekey bob --key new/bob.pub");
     node.ok("--profile eve room create lounge && cp new/bob.identity bob.identity && u --profile bob whoami");
     for user in ["alice", "ann", "bob"] {
         node.ok(&format!("--profile eve room member add lounge {user}"));
@@ -55,16 +51,14 @@ fn a_compared_key_without_a_signed_end_is_replaced_only_by_comparing_again() {
 
     // The admin has the earlier key from `user add`, and Ann from `device verify`.
     for profile in ["dev", "ann"] {
-        let add = format!("--profile {profile} room member add vault.{profile} bob");
+        let to_compare = || printed(&node, &format!("u --profile {profile} whoami"), 0)["keys_to_compare"].take();
+        warned(&node, &format!("--profile {profile} pub lounge hello"), "[USER_KEY_CHANGED] bob has another key");
+        assert_eq!(to_compare(), json!(["bob"]));
         node.ok(&format!("--profile {profile} room create vault.{profile}"));
-        refused(&node, &add, "device verify DEVICE bob");
-
-        let said = node.shell(&format!("u --profile {profile} pub lounge hello"));
-        assert!(said.code == Some(0) && said.err.contains("[USER_KEY_CHANGED] bob has another key"), "{said:?}");
-        refused(&node, &add, "device verify DEVICE bob");
+        node.ok(&format!("--profile {profile} room member add vault.{profile} bob"));
 
         verify_bob(&node, profile);
-        node.ok(&add);
+        assert_eq!(to_compare(), json!([]));
     }
 }
 
@@ -73,6 +67,9 @@ fn the_admin_who_replaces_a_key_adds_the_user_with_the_new_one() {
     let node = node_with(&["bob"]);
     node.ok("identity new bob --out new && u user rekey bob --key new/bob.pub");
     node.ok("room create vault && u room member add vault bob");
+
+    assert_eq!(printed(&node, "u user info bob", 0)["key_replaced_by"], "alice");
+    refused(&node, "user rekey bob --key new/bob.pub", "has this key already");
 }
 
 #[test]
@@ -160,8 +157,7 @@ fn a_new_agent_gets_the_rules_of_its_creator_and_no_pins() {
 
 #[test]
 fn an_agent_gets_no_room_of_another_key_under_its_owners_name() {
-    let node = node_with(&[]);
-    add_uncertified(&node, "ann", "admin");
+    let node = node_with(&["ann"]);
     node.ok("--profile ann room create agent.scout.in --guests");
     node.ok("identity new ann --out new && u user rekey ann --key new/ann.pub && cp new/ann.identity ann.identity");
     node.ok("user role ann admin");
@@ -218,26 +214,50 @@ fn a_repeated_trust_init_changes_nothing_and_needs_no_bundle() {
 fn a_key_that_only_the_nodes_name_is_certified_after_confirmation() {
     let node = node_with(&[]);
     node.ok("room create vault");
-    let key = add_uncertified(&node, "eve", "member");
+    let key = add_uncertified(&node, "eve");
 
-    refused(&node, "trust init", &format!("eve  {key}  member (only the nodes"));
+    refused(&node, "trust init", &format!("eve  {key}  admin"));
     refused(&node, "room member add vault eve", "trust init");
 
-    assert_eq!(printed(&node, "u trust init --yes --user eve", 0)["certified"], json!(["eve"]));
+    assert_eq!(printed(&node, "u trust init --yes", 0)["certified"], json!(["eve"]));
     node.ok("room member add vault eve");
 }
 
 #[test]
-fn a_key_that_contradicts_the_known_one_is_certified_by_the_admin_who_has_compared_it() {
+fn the_users_and_rooms_of_a_replaced_root_stay_valid() {
     let node = node_with(&["ann", "bob"]);
-    node.ok("user role ann admin && u grant add bob create 'b.>'");
-    node.ok("identity new bob --out new && u --profile ann user rekey bob --key new/bob.pub");
+    node.ok("grant add bob create 'b.>' && u service new svc && u user invite erin >token");
+    for (user, room) in [("bob", "b.notes"), ("ann", "cards")] {
+        node.ok(&format!("--profile {user} room create {room} && u --profile {user} room member add {room} svc"));
+    }
+    node.ok("trust room cards --yes");
 
-    assert_eq!(printed(&node, "u trust init --replace --yes", 3)["uncertified"], json!(["bob"]));
+    let made = printed(&node, "u trust init --replace --yes", 0);
 
-    node.ok("--profile ann trust root $(u trust root) --replace");
-    refused(&node, "--profile ann trust init", "member, creates b.> (this device knows the key)");
-    assert_eq!(printed(&node, "u --profile ann trust init --yes", 0)["certified"], json!(["bob"]));
+    assert_eq!([&made["certified"], &made["certified_rooms"]], [&json!([]); 2]);
+    for room in ["b.notes", "cards"] {
+        node.ok(&format!("whoami && UNIBUS_CREDENTIALS_FILE=svc.credentials u pub {room} hello"));
+    }
+    warned(&node, "join token", "trust root FINGERPRINT --replace");
+    node.ok("--profile erin trust root $(u trust root) --replace && u --profile erin room create notes");
+}
+
+#[test]
+fn a_takeover_shows_all_that_its_root_vouches_for() {
+    let node = node_with(&["bob"]);
+    node.ok("grant add bob create 'b.>' && u user invite erin >token");
+    node.ok("--profile bob room create cards && u trust room cards --yes");
+    add_uncertified(&node, "temp");
+
+    refused(&node, "--profile temp trust init --yes", "trust init");
+    let question = node.shell("u --profile temp trust init --replace").err;
+    for words in ["takes over", "alice  ", "member, creates b.>", "certified room cards", "invitation of erin"] {
+        assert!(question.contains(words), "{words}: {question}");
+    }
+
+    node.ok("--profile temp trust init --replace --yes && u --profile temp user revoke alice");
+    node.ok("--profile bob trust root $(u --profile temp trust root) --replace --yes");
+    node.ok("--profile bob room create b.later && u --profile bob room member add b.later temp");
 }
 
 #[test]
@@ -264,13 +284,13 @@ fn an_adopted_root_is_passed_on_and_stays_until_its_user_replaces_it() {
     node.ok("--profile bob user invite erin | u join && u --profile bob service new web");
     assert_eq!(node.ok("--profile bob room member list notes | cut -f1"), "bob\nrecovery\n");
 
-    node.ok("trust init --replace --yes --user bob");
+    node.ok("trust init --replace --yes");
 
     assert_eq!(node.shell("cat bob.root pad.root").out, first, "only the new device has a file");
     for caller in ["u --profile bob", "u --profile erin", "UNIBUS_CREDENTIALS_FILE=web.credentials u"] {
         assert_eq!(node.shell(&format!("{caller} trust root")).out, first, "{caller}");
     }
-    refused(&node, "--profile bob room create later", "trust root FINGERPRINT --replace");
+    warned(&node, "--profile bob room create before", "trust root FINGERPRINT --replace");
     node.ok("--profile bob trust root $(u trust root) --replace --yes && u --profile bob room create later");
     assert_eq!(node.ok("--profile bob room member list notes | cut -f1"), "bob\nrecovery-2\n");
 }
@@ -292,7 +312,6 @@ fn a_replaced_root_loses_its_access_and_its_rooms() {
     assert!(as_earlier("trust init --replace --yes").err.contains("as another admin"));
 
     let made = printed(&node, "u trust init --replace --yes", 0);
-    assert_eq!(made["certified"], json!(["bob"]));
     refused(&node, "trust init --replace --yes", "with --out FILE");
     assert_eq!(printed(&node, "u trust init --yes", 0)["root"], made["root"]);
     assert_ne!(as_earlier("whoami").code, Some(0));
@@ -370,13 +389,6 @@ fn warned(node: &Node, line: &str, says: &str) {
     assert!(said.code == Some(0) && said.err.contains(says), "{line}: {said:?}");
 }
 
-/// Runs a line that ends a key on which rooms or users depend. Nobody vouches for them, so it is partly done.
-#[track_caller]
-pub fn unvouched(node: &Node, line: &str) {
-    let said = node.shell(&format!("u {line}"));
-    assert!(said.code == Some(3) && said.err.contains("KEY_NOT_ENDED"), "{line}: {said:?}");
-}
-
 #[test]
 fn removing_the_spare_admin_keeps_later_roots_out() {
     let node = node_with(&["bob"]);
@@ -396,19 +408,14 @@ fn removing_the_spare_admin_keeps_later_roots_out() {
 }
 
 #[test]
-fn a_lost_right_to_create_blocks_new_rooms_only_until_its_end_is_signed() {
+fn a_user_who_has_lost_a_right_creates_rooms_as_any_member() {
     let node = node_with(&["ann", "bob"]);
     node.ok("user role ann admin && u grant add bob create 'bob.>'");
-    // Without a certificate, this admin signs no ends.
-    add_uncertified(&node, "eve", "admin");
-    unvouched(&node, "--profile eve user role ann member");
-    unvouched(&node, "--profile eve grant remove bob create 'bob.>'");
+
+    node.ok("user role ann member && u grant remove bob create 'bob.>'");
 
     for user in ["ann", "bob"] {
-        let ask = format!("u --profile {user} auth can-i create {user}.x");
-        assert_eq!(printed(&node, &ask, 1)["allowed"], false);
-        refused(&node, &format!("--profile {user} room create {user}.x"), &format!("trust init --user {user}"));
-        node.ok(&format!("trust init --user {user} --yes && {ask} && u --profile {user} room create {user}.x"));
+        node.ok(&format!("--profile {user} auth can-i create {user}.x && u --profile {user} room create {user}.x"));
     }
 }
 
@@ -422,14 +429,11 @@ fn a_room_whose_creators_key_has_ended_is_certified_after_confirmation() {
     }
     node.ok("room create team && u room member add team bob && u room member add team svc");
     node.ok("service refresh svc.credentials && u identity new bob --out new");
-    unvouched(
-        &node,
+    node.ok(
         "whoami && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user rekey bob --identity new/bob.identity --yes",
     );
     node.ok("whoami && cp new/bob.identity bob.identity");
     verify_bob(&node, "dev");
-    node.ok("trust init --replace --no-spare-admin --user svc --yes");
-    node.ok("trust init --yes");
     let publish = "whoami && UNIBUS_CREDENTIALS_FILE=svc.credentials u pub cards 4711";
 
     warned(&node, "service refresh svc.credentials", "trust room cards");
@@ -443,27 +447,7 @@ fn a_room_whose_creators_key_has_ended_is_certified_after_confirmation() {
     assert_eq!(node.ok("trust room cards plain --yes"), "cards\nplain\n");
     node.ok(publish);
     node.ok(&publish.replace("cards", "plain"));
-    node.ok("--profile scout trust root $(u trust root) --replace");
     assert_eq!(node.ok("--profile scout sub cards --from earliest --until-end --raw").trim(), "4711");
-}
-
-#[test]
-fn a_new_root_certifies_unasked_only_the_rooms_that_were_trusted_before() {
-    let node = node_with(&["bob", "eve"]);
-    let create = |user: &str, room: &str, options: &str| {
-        node.ok(&format!("--profile {user} room create {room} {options}"));
-        node.ok(&format!("--profile {user} room member add {room} alice --role admin"));
-    };
-    create("eve", "known", "");
-    create("eve", "planted", "");
-    unvouched(&node, "trust room known --yes && u user revoke eve");
-    node.ok("trust init --user eve --yes");
-    warned(&node, "trust init --yes", "trust room planted");
-
-    create("bob", "plain", "--plaintext");
-    unvouched(&node, "grant add bob create plain && u service new svc --room plain && u user revoke bob");
-    assert_eq!(printed(&node, "u trust init --replace --yes", 0)["certified_rooms"], json!(["known", "plain"]));
-    node.ok("service refresh svc.credentials && UNIBUS_CREDENTIALS_FILE=svc.credentials u pub plain hello");
 }
 
 #[test]
@@ -477,8 +461,7 @@ fn a_later_spare_admin_restores_earlier_messages() {
 
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
-    unvouched(&node, &format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
-    node.ok("--version && UNIBUS_CREDENTIALS_FILE=new-recovery.credentials u trust init --user alice --yes");
+    node.ok(&format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
     node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
     assert_eq!(node.ok(&format!("--profile new {read}")), "one\ntwo\n");
 }
@@ -492,8 +475,7 @@ fn a_pinning_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_back
     let profile: Value = serde_json::from_str(&node.ok("profile show dev --json")).unwrap();
     let address = &profile["nodes"][0];
     node.ok("identity new alice --out new");
-    unvouched(&node, &format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
-    node.ok("--version && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u trust init --user alice --yes");
+    node.ok(&format!("{as_root} user rekey alice --identity new/alice.identity --yes"));
     node.ok(&format!("profile add new --identity new/alice.identity --ca dev/n1/client-ca.crt --node {address}"));
     node.ok("profile use new && u backup create saved && u room remove team --yes");
 
@@ -507,7 +489,7 @@ fn a_pinning_bundle_of_the_root_accepts_a_room_that_a_later_key_has_brought_back
 fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     let node = node_with(&["bob"]);
     node.ok("room create team");
-    unvouched(&node, "--profile bob room create one && u --profile bob room create two && u user revoke bob");
+    node.ok("--profile bob room create one && u --profile bob room create two && u user revoke bob");
     let hand_over = "whoami && UNIBUS_CREDENTIALS_FILE=dev/recovery.credentials u user hand-over recovery --to alice";
 
     refused(&node, "trust init --replace", "only working admin of one, two.");
@@ -515,20 +497,8 @@ fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     warned(&node, "trust init --replace --yes", "only working admin of two.");
 
     warned(&node, "user reinstate recovery", "is a replaced root");
-    assert_eq!(printed(&node, "u trust init --yes", 3)["uncertified"], json!(["recovery"]));
     node.ok(&format!("{hand_over} --room two && u user revoke recovery"));
-    refused(&node, "room member remove two bob", "unibusctl trust room two");
-    node.ok("trust room two --yes && u room member remove two bob");
-}
-
-#[test]
-fn join_names_the_remedy_for_a_replaced_root() {
-    let node = node_with(&[]);
-    node.ok("user invite erin >token && u trust init --replace --yes");
-
-    warned(&node, "join token", "trust root FINGERPRINT --replace");
-    node.ok("trust init --yes && u --profile erin trust root $(u trust root) --replace");
-    node.ok("--profile erin room create notes");
+    node.ok("room member remove two bob");
 }
 
 #[test]
@@ -536,7 +506,7 @@ fn only_an_uncertified_guest_is_unverified() {
     let node = node_with(&[]);
     warned(&node, "agent new scout", "recovery can read its tasks");
     node.ok("user invite erin | u join");
-    add_uncertified(&node, "eve", "member");
+    add_uncertified(&node, "eve");
     node.ok("--profile erin pub agent.scout.in one && u --profile eve pub agent.scout.in two");
 
     let read = node.ok("--profile scout sub agent.scout.in --from earliest --until-end --json | grep '\"body'");
@@ -553,7 +523,7 @@ fn a_variable_without_an_identity_is_named() {
 fn status_asks_for_no_admin_of_an_obsolete_room_for_answers() {
     let node = node_with(&["bob"]);
     node.ok("--profile bob room create agent.scout.to.bob && u --profile bob room create notes --private");
-    unvouched(&node, "identity new bob --out new && u user rekey bob --key new/bob.pub");
+    node.ok("identity new bob --out new && u user rekey bob --key new/bob.pub");
 
     let status = node.shell("u status --json").out;
     assert!(status.contains("room notes has no working admin") && !status.contains("scout.to.bob"), "{status}");

@@ -10,6 +10,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, RoomPolicy, RoomRole};
 
 use crate::base::exit::{Failure, Result};
+use crate::operations::people::user::KeyChanges;
 use crate::session::During;
 
 /// Maximum number of attempts to open the room for an agent's answers to a user, while the other of the two is still
@@ -23,13 +24,14 @@ const RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// new key cannot read the earlier room, which may have no admin left to grant access.
 pub async fn subject(bus: &Unibus, agent: &str, user: &str) -> Result<Subject> {
     let no_room = |why: String| Failure::local(format!("the answers of {agent} to {user} have no room: {why}"));
+    let changes = KeyChanges::read(bus.client()).await?;
     let mut keys = Vec::new();
     let mut has_new_key = false;
     for name in [agent, user] {
         let handle: Handle = name.parse().map_err(|error| no_room(format!("{error}")))?;
         let found = bus.client().user(&handle).await.during(format!("look up {name}"))?;
         keys.extend_from_slice(&found.user_key);
-        has_new_key |= found.key_change.is_some();
+        has_new_key |= changes.of(&found).is_some();
     }
 
     let suffix = if has_new_key { format!(".{}", hex::encode(&sha256(&keys)[..4])) } else { String::new() };

@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 
 use super::http::{Console, between};
 use crate::node::{Node, until};
-use crate::trust::unvouched;
 
 fn attention(node: &Node) -> Value {
     serde_json::from_str::<Value>(&node.ok("status --json")).unwrap()["attention"].take()
@@ -29,8 +28,7 @@ fn a_departure_shows_everywhere_until_the_remedies_are_followed() {
     ));
     assert_eq!(attention(&node)["items"], json!([]));
 
-    unvouched(&node, "user revoke bob --yes");
-    node.ok(&format!("{} --yes", remedy(&node, "unended")));
+    node.ok("user revoke bob --yes");
     assert_eq!(attention(&node)["totals"], json!({ "schedule": 1, "no-worker": 1, "no-admin": 1 }));
     let said = node.shell("u status --wait");
     assert_eq!((said.code, said.out.lines().count()), (Some(0), 1));

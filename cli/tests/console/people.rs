@@ -67,7 +67,7 @@ fn a_user_is_invited_promoted_revoked_and_reinstated() {
 #[test]
 fn an_uncertified_key_is_verified_by_a_device_id() {
     let node = Node::start();
-    add_uncertified(&node, "eve", "admin");
+    add_uncertified(&node, "eve");
     let whoami = node.ok("--profile eve whoami --json");
     let device = between(&whoami, "\"device\":\"", "\"").unwrap();
     let console = Console::start(&node, &[]);

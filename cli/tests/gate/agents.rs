@@ -9,7 +9,7 @@ use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::subject::Subject;
 
 use crate::node::{Node, until};
-use crate::trust::{add_uncertified, unvouched};
+use crate::trust::add_uncertified;
 
 /// A host with a model.
 pub struct Host {
@@ -143,7 +143,7 @@ fn a_guest_gives_a_task_and_only_that_guest_reads_the_answer() {
     assert_eq!((&info["policy"]["encrypt"], &info["guests"]), (&true.into(), &true.into()));
 
     // The tasks are sent before the agent has ever run.
-    add_uncertified(&node, "eve", "member");
+    add_uncertified(&node, "eve");
     node.ok("--profile eve pub agent.scout.in 'from eve' && u --profile bob pub agent.scout.in 'from bob'");
     let mut scout = Host::start(&node, "scout");
     let first = scout.next();
@@ -398,9 +398,9 @@ fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
     add_person(&node, "ann");
     node.ok("room create team && u room member add team ann && u pub team hello");
     node.ok("--profile ann room create notes");
-    // This device is not given the new key, and nobody signs the end of the earlier one.
+    // This device is not given the new key.
     let rekey = "UNIBUS_KEY_STORE=memory unibusctl user rekey ann --key new/ann.pub --yes";
-    unvouched(&node, &format!("identity new ann --out new && {rekey}"));
+    node.ok(&format!("identity new ann --out new && {rekey}"));
 
     let said = node.shell("u agent new scout");
 

@@ -359,8 +359,6 @@ alone_root() {
   add_user eve
   q --profile eve whoami
   warns KEPT_EXISTING 'u trust init --no-spare-admin'
-  q service new billing
-  warns KEY_NOT_ENDED 'as billing u device revoke $(cat device)' 'as billing unibusctl device add --out $mode.identity >device'
 
   as recovery q room create "$room"
   warns LAST_ADMIN 'u trust init --replace'
@@ -377,9 +375,7 @@ stopped_outage() {
 before_restore() {
   q room create log --plaintext
   q pub log kept
-  q service new gone
   q backup create "$HOME/saved"
-  q user revoke gone
   q pub log lost
   q sub log --last 1 --until-end --json | field position >"$HOME/lost"
 }
@@ -387,8 +383,6 @@ before_restore() {
 restored_reader() {
   seq 3 | q pub log --lines
   warns HISTORY_CUT 'u sub log --from "$(cat "$HOME/lost")" --until-end'
-  cp "$HOME/dev/admin.root" "$HOME/again2"
-  warns KEY_NOT_ENDED 'u trust init'
 }
 
 "$name"

@@ -121,8 +121,6 @@ warnings! {
         ForwardSecretRoom = "FORWARD_SECRET_ROOM";
         /// A user has a new key, which this device has not verified, or which a room or a key backup does not have yet.
         UserKeyChanged = "USER_KEY_CHANGED";
-        /// A key, a device or a right has ended on the nodes, but no admin has signed that end yet.
-        KeyNotEnded = "KEY_NOT_ENDED";
         /// The cluster reports another root than this device has.
         RootMismatch = "ROOT_MISMATCH";
         /// A replaced root has or gets access.

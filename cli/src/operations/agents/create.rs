@@ -14,6 +14,7 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
+use crate::operations::people::root::pass_head_on;
 use crate::operations::people::{trust, user};
 use crate::operations::{Context, Summary};
 use crate::session::profile::{ProfileStore, absolute};
@@ -65,7 +66,8 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
     }
     let root = client.root().await.during(&step)?;
     root.save_beside(&path).map_err(|error| Failure::local(format!("save the root: {error}")))?;
-    let agent = client.as_user(identity.with_root(Some(root)));
+    let head = pass_head_on(client, &path).await?;
+    let agent = client.as_user(identity.with_root(Some(root)).with_access_head(head));
     let as_agent = Unibus::from_client(agent.clone()).keys_in_memory().trusting(Credentials::trust_beside(&path)?);
     // The trust file is the last thing that a run writes.
     let is_complete = !is_new && trust_path(&path).exists();

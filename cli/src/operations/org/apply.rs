@@ -15,7 +15,7 @@ use super::plan::Change;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, count};
 use crate::operations::Context;
-use crate::operations::people::ending::Aftermath;
+use crate::operations::people::ending::follow_up;
 use crate::operations::people::user::pin_key;
 use crate::operations::rooms::member;
 use crate::operations::state::state_of;
@@ -125,16 +125,8 @@ pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
         }
     };
     done.during(step)?;
-    match change {
-        Change::Revoke { user } => {
-            Aftermath::new(cx, &parse_validated(user)?, Ending::Access)?.confirmed_by("apply").run().await;
-        }
-        Change::SetRole { user, .. } | Change::Withdraw { from: user, .. } => {
-            if let Ok(user) = user.parse() {
-                Aftermath::new(cx, &user, Ending::Reported)?.sign().await;
-            }
-        }
-        _ => {}
+    if let Change::Revoke { user } = change {
+        follow_up(cx, &parse_validated(user)?, Ending::Access).await?;
     }
     Ok(())
 }

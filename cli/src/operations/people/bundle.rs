@@ -108,14 +108,14 @@ pub async fn collect_node_addresses(cx: &Context, step: &str) -> Result<Vec<Stri
     Ok(nodes)
 }
 
-/// Builds credentials for `identity` with the caller's node addresses, certificate authorities, root of trust and known
-/// ends of keys. They have no trust file yet, and so count as [unfinished](is_unfinished).
+/// Builds credentials for `identity` with the caller's node addresses, certificate authorities, root of trust and head
+/// of the access log. They have no trust file yet, and so count as [unfinished](is_unfinished).
 pub async fn build_unfinished(cx: &Context, identity: Identity) -> Result<CredentialBundle> {
     let Context { client, credentials, .. } = cx;
     let nodes = collect_node_addresses(cx, "list the nodes").await?;
     let root = client.find_root().await.during("look up the root")?.or(identity.root());
-    let ended = sealer(client.clone())?.ended_keys().await.during("list the keys that have ended")?;
-    Ok(CredentialBundle::new(identity.with_root(root).with_ended_keys(&ended), credentials.ca().into(), nodes))
+    let head = sealer(client.clone())?.access_head().await.during("read the access log")?;
+    Ok(CredentialBundle::new(identity.with_root(root).with_access_head(head), credentials.ca().into(), nodes))
 }
 
 /// Builds credentials for `identity` with the current node addresses, certificate authorities and root of trust. They
@@ -136,7 +136,7 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> R
     };
     let bus_trusting = |trust| Unibus::from_client(service.clone()).keys_in_memory().trusting(trust);
     let bus = bus_trusting(trust.clone());
-    // The earlier root must also leave the rooms that the new one has not certified.
+    // The earlier root must also leave the rooms that the service would refuse.
     let remover = bus_trusting(trust.clone().accepting_any_creator());
     for room in Box::pin(root::remove_replaced_root(cx, &remover, earlier_root)).await?.rooms {
         let added = Box::pin(bus.add_spare_admin(room.as_str())).await;

@@ -6,7 +6,7 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceBundle, DeviceEnd, DeviceKind, DeviceList};
 
-use super::ending::Aftermath;
+use super::ending::follow_up;
 use super::with_confirmation_status;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::hex;
@@ -81,7 +81,7 @@ impl KeyTrust<'_> {
                 ("contradicted", format!("DO NOT BELIEVE IT: a different key was seen first, on {}", rfc3339(since)))
             }
             Some((true, _, Some(at))) => ("verified", format!("verified: you compared a device id on {}", rfc3339(at))),
-            _ if self.is_certified => ("certified", "trusted because its certificate leads to your root".into()),
+            _ if self.is_certified => ("certified", "trusted because the access log of your root names it".into()),
             Some((true, _, None)) if is_replaced => {
                 ("seen", format!("trusted because it replaced an earlier key ({change}); {VERIFY_ADVICE}"))
             }
@@ -229,7 +229,7 @@ pub async fn end(cx: &Context, prefix: &str, reason: DeviceEnd) -> Result<Disabl
     // The device is disabled even if the key store could not save that.
     let is_disabled = ended.as_ref().err().is_none_or(|error| error.key_store_file().is_some());
     if is_disabled && reason == DeviceEnd::Revoked {
-        Aftermath::new(cx, &identity.handle, Ending::Devices(vec![device]))?.confirmed_by(confirmation).run().await;
+        follow_up(cx, &identity.handle, Ending::Devices(vec![device])).await?;
     }
     let missing = ended.during(format!("{step} device {device}"))?.missing;
     Ok(DisabledDevice { device, state: format!("{step}d"), missing })

@@ -2,13 +2,11 @@
 
 use clap::ValueEnum;
 use unibus_client::Client;
-use unibus_client::Ending;
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{CheckAccessResponse, Grant, PrincipalGrants, Right, Room, UserRole};
 
-use super::ending::Aftermath;
 use super::with_confirmation_status;
 use crate::base::exit::Result;
 use crate::operations::{Context, Summary};
@@ -96,14 +94,9 @@ pub async fn add(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
 
 /// Withdraws rights from a user or a role.
 pub async fn remove(cx: &Context, change: GrantChange) -> Result<ChangedGrants> {
-    let GrantChange { principal, rights, filter } = &change;
+    let GrantChange { principal, filter, .. } = &change;
     let step = format!("take {filter} from {principal}");
     let answer = cx.client.remove_grant(principal, filter, &change.rights()).await.during(step)?;
-    if let Principal::User(user) = principal
-        && rights.contains(&RightArg::Create)
-    {
-        Aftermath::new(cx, user, Ending::Reported)?.sign().await;
-    }
     Ok(ChangedGrants { principal: change.principal, grants: answer.grants, missing: answer.missing })
 }
 

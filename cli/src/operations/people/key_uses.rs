@@ -5,7 +5,7 @@ use unibus_client::e2e::{Opening, RoomReader};
 use unibus_client::{KeyUse, Use};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceBundle, DeviceKind, RosterOp, UserCertificate};
+use unibus_proto::v1::{DeviceBundle, DeviceKind, RosterOp};
 
 use super::device::kind;
 use crate::base::exit::Result;
@@ -103,18 +103,6 @@ fn keys_of(reader: &RoomReader) -> Vec<ReadingKey> {
     reader.devices.iter().enumerate().map(describe).collect()
 }
 
-/// Describes the user and the rights of a certificate.
-pub fn describe_certificate(certificate: &UserCertificate) -> String {
-    let role = match () {
-        () if certificate.is_invitation => "invited",
-        () if certificate.is_admin => "admin",
-        () => "member",
-    };
-    let creates = if certificate.creates.is_empty() { "" } else { ", creates " };
-    let key = hex(&certificate.key_fingerprint);
-    format!("{}  {key}  {role}{creates}{}", certificate.user, certificate.creates.join(" "))
-}
-
 /// Returns the name of a use's kind, as JSON has it.
 pub fn kind_of_use(found: &KeyUse) -> &'static str {
     match found.what {
@@ -122,7 +110,7 @@ pub fn kind_of_use(found: &KeyUse) -> &'static str {
         Use::Change(_) => "change",
         Use::Schedule(_) => "schedule",
         Use::Invitation(_) => "invitation",
-        Use::Certificate(_) => "certificate",
+        Use::User { .. } => "user",
         Use::KeyBackup => "key-backup",
     }
 }
@@ -153,9 +141,9 @@ pub fn describe_use(user: &Handle, found: &KeyUse) -> (String, String) {
             format!("invited {invited}"),
             format!("end the token for good with: unibusctl user invitation withdraw {invited}"),
         ),
-        Use::Certificate(certificate) => (
-            format!("certified {} as {}", certificate.user, if certificate.is_admin { "admin" } else { "member" }),
-            format!("if that was a thief: unibusctl user revoke {}", certificate.user),
+        Use::User { user: added, is_admin } => (
+            format!("added {added} as {}", if *is_admin { "admin" } else { "member" }),
+            format!("if that was a thief: unibusctl user revoke {added}"),
         ),
         Use::KeyBackup => (
             "has a key backup".into(),

@@ -1,10 +1,10 @@
-//! Warnings about the root of trust, the removal of a replaced root from rooms, and the file that stores the root
-//! beside an identity.
+//! Warnings about the root of trust, the removal of a replaced root from rooms, and the files that store the
+//! root and the head of its access log beside an identity.
 
 use std::path::Path;
 
 use unibus_client::{Client, Error, Unibus};
-use unibus_host::files::Root;
+use unibus_host::files::{KnownHead, Root};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -13,7 +13,7 @@ use unibus_proto::v1::RoomRole;
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::{Warning, WarningCode};
 use crate::operations::Context;
-use crate::session::During;
+use crate::session::{During, sealer};
 
 /// The advice for a user who trusts a root that was replaced. It does not quote the new root's fingerprint, because that
 /// would come from a node, which could lie.
@@ -99,4 +99,17 @@ async fn remove_root_from_room(
 pub fn save_beside(identity: &Path, root: Option<Root>) -> Result<()> {
     let Some(root) = root else { return Ok(()) };
     root.save_beside(identity).map_err(|error| Failure::local(format!("save the root: {error}")))
+}
+
+/// Saves the head of the access log, if it has begun, in a file next to the identity file `identity`.
+pub fn save_head_beside(identity: &Path, head: Option<KnownHead>) -> Result<()> {
+    let Some(head) = head else { return Ok(()) };
+    head.save_beside(identity).map_err(|error| Failure::local(format!("save the head of the access log: {error}")))
+}
+
+/// Gives the new identity file `identity` the caller's head of the access log, and returns that head. No node can then
+/// hide an earlier change of access from the new device.
+pub async fn pass_head_on(caller: &Client, identity: &Path) -> Result<Option<KnownHead>> {
+    let head = sealer(caller.clone())?.access_head().await.during("read the access log")?;
+    save_head_beside(identity, head).map(|()| head)
 }

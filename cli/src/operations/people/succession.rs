@@ -7,8 +7,8 @@ use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Dependency, RoomPolicy, RoomRole, User};
 
-use super::ending::Aftermath;
-use super::user::record;
+use super::ending::{follow_up, save_ends};
+use super::user::{KeyChanges, record};
 use super::{root, with_confirmation_status};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{count, preview};
@@ -16,7 +16,7 @@ use crate::base::warning::WarningCode;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
-use crate::session::{During, sealer};
+use crate::session::{During, bus, sealer};
 
 /// Timeout for listing the rooms of a user who is revoked or reinstated. The listing needs every shard, and an
 /// unavailable one must not delay a revocation.
@@ -57,13 +57,14 @@ pub async fn revoke(cx: &Context, user: &Handle) -> Result<RevokedUser> {
     Ok(RevokedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, rooms })
 }
 
-/// Lists the rooms of a user whose key has just ended, and then runs the [`Aftermath`] if every shard has answered.
+/// Lists the rooms of a user whose key has just ended, and then [follows up](follow_up) if every shard has answered.
 pub async fn list_and_follow_up(cx: &Context, user: &Handle, ending: Ending) -> Result<Option<Vec<Dependency>>> {
     let rooms = try_list(cx, user).await;
-    let aftermath = Aftermath::new(cx, user, ending)?;
-    match rooms {
-        Some(_) => aftermath.run().await,
-        None => aftermath.postpone(),
+    if rooms.is_some() {
+        follow_up(cx, user, ending).await?;
+    } else {
+        save_ends(cx, &bus(cx.client.clone())?).await;
+        cx.notify(format!("after a theft, also check what {user} has signed: unibusctl trust show --user {user}"));
     }
     Ok(rooms)
 }
@@ -99,8 +100,6 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     if let Some(warning) = root::former_root_warning(client, user).await {
         cx.warn(warning);
     }
-    // The new certificate must be later than any end in the key store, even one that a restore has lost.
-    sealer(client.clone())?.ended_keys().await.ok();
     let answer = client.reinstate_user(user).await.during(format!("reinstate user {user}"))?;
     let keys = sealer(client.clone())?.share_with_returned(user).await.unwrap_or_else(|error| {
         cx.warn_of_undone(WarningCode::KeysNotShared.with(format!(
@@ -136,7 +135,8 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
 pub async fn warn_of_earlier_key(cx: &Context) {
     let client = &cx.client;
     let user = &client.identity().handle;
-    if !client.user(user).await.is_ok_and(|user| user.key_change.is_some()) {
+    let Ok(about) = client.user(user).await else { return };
+    if KeyChanges::for_display(client).await.of(&about).is_none() {
         return;
     }
     for room in list(client, user).await.unwrap_or_default().iter().filter(|room| room.has_earlier_key) {

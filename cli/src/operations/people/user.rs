@@ -1,13 +1,17 @@
 //! Changes a user's cluster role, pins user keys, and formats users for display.
 
+use std::sync::Arc;
+
 use clap::ValueEnum;
-use unibus_client::Ending;
+use unibus_client::Client;
+use unibus_client::e2e::ReplacedKey;
 use unibus_host::files::PublicCard;
-use unibus_proto::id::Handle;
+use unibus_proto::ended::KeyId;
+use unibus_proto::id::{ClusterId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
+use unibus_trust::access::AccessLog;
 
-use super::ending::Aftermath;
 use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::base::output::hex;
@@ -58,9 +62,6 @@ pub async fn set_role(cx: &Context, handle: &Handle, role: RoleArg) -> Result<Ro
     let client = &cx.client;
     let role = UserRole::from(role);
     let answer = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)))?;
-    if role != UserRole::Admin {
-        Aftermath::new(cx, handle, Ending::Reported)?.sign().await;
-    }
     Ok(RoleChanged {
         user: answer.user.unwrap_or_default(),
         missing: answer.missing,
@@ -86,9 +87,46 @@ pub async fn pin_key(cx: &Context, card: &PublicCard) -> Result<()> {
     Ok(())
 }
 
-/// The last change of a user's key, as the nodes report it.
-pub fn key_change(user: &User) -> Option<KeyChange> {
-    user.key_change.as_ref()?.change.as_ref()?.decode_unverified().ok()
+/// The latest replacements of users' keys.
+pub struct KeyChanges {
+    cluster: ClusterId,
+    log: Option<Arc<AccessLog>>,
+}
+
+impl KeyChanges {
+    /// Reads the access log. Fails if the cluster has a root, but its log cannot be verified.
+    pub async fn read(client: &Client) -> Result<Self> {
+        const STEP: &str = "read the access log";
+        let log = match client.find_root().await.during(STEP)? {
+            Some(_) => Some(client.access_log().await.during(STEP)?),
+            None => None,
+        };
+        Ok(Self { cluster: client.cluster_id(), log })
+    }
+
+    /// Like [`read`](Self::read), but goes on without a log that cannot be verified, so that users can still be shown.
+    pub async fn for_display(client: &Client) -> Self {
+        Self::read(client).await.unwrap_or_else(|_| Self { cluster: client.cluster_id(), log: None })
+    }
+
+    /// Returns the change that gave `user` their key, or `None` if it is their first key.
+    pub fn of(&self, user: &User) -> Option<ReplacedKey> {
+        let logged = self.log.as_ref().and_then(|log| log.replaced_key(&user.handle)).cloned();
+        logged.or_else(|| ReplacedKey::read(self.cluster, user))
+    }
+
+    /// Returns whether `user` has or had the public key `key`. The caller must have matched the key's name to the user.
+    pub fn has_had(&self, user: &User, key: &[u8]) -> bool {
+        let fingerprint = sha256(key);
+        let has_ended = self.log.as_ref().is_some_and(|log| log.has_ended(KeyId::of(&fingerprint)));
+        user.user_key == key || has_ended || key_before_log(user) == Some(fingerprint)
+    }
+}
+
+/// Returns the fingerprint of the key that the user's current one has replaced before the access log began, unverified.
+pub fn key_before_log(user: &User) -> Option<[u8; 32]> {
+    let change: KeyChange = user.key_change.as_ref()?.change.as_ref()?.decode_unverified().ok()?;
+    change.previous_key_fingerprint[..].try_into().ok()
 }
 
 /// SHA-256 of a user's key, in hexadecimal.

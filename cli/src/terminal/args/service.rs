@@ -102,7 +102,7 @@ pub struct ServiceRotateArgs {
     pub finish: bool,
 }
 
-/// Updates credential bundles with the current node addresses, certificate authorities, root of trust and ended keys
+/// Updates credential bundles with the current node addresses, certificate authorities, root of trust and latest change of access
 ///
 /// The secrets in the bundles do not change. The new values come from your own profile and from the cluster. Each file
 /// is replaced atomically. A file that cannot be updated is left unchanged; if other files were updated, the exit code

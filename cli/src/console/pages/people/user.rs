@@ -3,6 +3,7 @@
 use futures::{StreamExt, stream};
 use maud::{Markup, html};
 use unibus_client::ErrorCode;
+use unibus_client::e2e::ReplacedKey;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{DeviceEnd, Room, User, UserStatus};
@@ -17,7 +18,7 @@ use crate::console::page::{Page, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::people::device::{self, Device, KeyTrust};
 use crate::operations::people::succession;
-use crate::operations::people::user::{fingerprint, key_change, role_name, set_role};
+use crate::operations::people::user::{KeyChanges, fingerprint, role_name, set_role};
 use crate::operations::rooms;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::session::During;
@@ -110,8 +111,11 @@ pub async fn user_page(page: Page) -> Result<View> {
 
     // A part that fails must not hide the button that revokes the user.
     let shown = |part: Result<Markup>| part.unwrap_or_else(|failure| ui::failure(&failure));
+    let change = KeyChanges::for_display(client).await.of(&user);
     let (key, devices) = match device::look_up(client, &handle).await {
-        Ok((devices, trust)) => (render_user_key(&page, &user, &trust), devices_table(&page, &user, &devices, is_me)),
+        Ok((devices, trust)) => {
+            (render_user_key(&page, &user, &trust, change), devices_table(&page, &user, &devices, is_me))
+        }
         Err(failure) => (ui::failure(&failure), html! { p.muted { "The devices cannot be listed." } }),
     };
     let rooms = shown(render_user_rooms(&page, &handle).await);
@@ -143,7 +147,7 @@ pub async fn user_page(page: Page) -> Result<View> {
     Ok(view.actions(actions).command(&["user", "info", handle.as_str()]))
 }
 
-fn render_user_key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
+fn render_user_key(page: &Page, user: &User, trust: &KeyTrust<'_>, change: Option<ReplacedKey>) -> Markup {
     let (kind, why) = trust.reason();
     let tone = match kind {
         "own" | "verified" | "certified" => Tone::Good,
@@ -155,10 +159,7 @@ fn render_user_key(page: &Page, user: &User, trust: &KeyTrust<'_>) -> Markup {
         ("Fingerprint", html! { span.mono { (fingerprint(user)) } }),
         ("Trust", html! { (ui::badge(tone, kind)) " " (ui::text(&why)) }),
     ];
-    facts.extend(
-        key_change(user)
-            .map(|change| ("Replaced", html! { (ui::time(change.created_ms)) " by " (ui::text(&change.actor_user)) })),
-    );
+    facts.extend(change.map(|change| ("Replaced", html! { (ui::time(change.at_ms)) " by " (ui::text(&change.by)) })));
     html! {
         (ui::fact_list(&facts))
         @if tone != Tone::Good {

@@ -93,13 +93,11 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     device.save(path).map_err(|error| creation_failure(&error))?;
     let added = async {
         root::save_beside(path, root)?;
-        client.add_device(&device).await.during("add a device")
+        let head = root::pass_head_on(client, path).await?;
+        client.add_device(&device).await.during("add a device").map(|_| head)
     };
-    if let Err(error) = added.await {
-        // It is unknown whether the device was added, so its file must not be used.
-        drop(std::fs::remove_file(path));
-        return Err(error);
-    }
+    // After an error, it is unknown whether the device was added, so its file must not be used.
+    let head = added.await.inspect_err(|_| drop(std::fs::remove_file(path)))?;
     let id = device.device_id().to_string();
     let file = path.display().to_string();
 
@@ -109,12 +107,14 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     let trust_file = trust::write_beside(cx, path, sealer.export_trust().await.during("export the trust file"));
     let keyrings = shared.as_ref().ok().map(|shared| shared.keyrings);
     let root_file = root.map(|_| root_path(path).display().to_string());
+    let access_file = head.map(|_| format!("{file}.access"));
     let value = || {
         json!({
             "device": id,
             "identity_file": file,
             "trust_file": trust_file,
             "root_file": root_file,
+            "access_file": access_file,
             "keyrings": keyrings,
         })
     };
@@ -122,7 +122,8 @@ async fn add_device(cx: &Context, path: &Path, about: &DeviceDetailsArgs, out: O
     if let Some(shared) = shared.as_ref().ok().filter(|shared| shared.keyrings + shared.unreadable > 0) {
         out.hint(key::describe_shared_keyrings(shared, device.device_id()));
     }
-    let written: String = trust_file.iter().chain(&root_file).map(|file| format!(" and {file}")).collect();
+    let written: String =
+        trust_file.iter().chain(&root_file).chain(&access_file).map(|file| format!(" and {file}")).collect();
     let files = if written.is_empty() { "the file to" } else { "these files into one directory of" };
     out.hint(format!(
         "wrote {file} (secret, mode 0600){written}\nnext: move {files} the other machine, and run there: unibusctl \

@@ -21,7 +21,7 @@ use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
-use crate::operations::people::root::save_beside;
+use crate::operations::people::root::{save_beside, save_head_beside};
 use crate::operations::people::trust;
 use crate::operations::rooms::role_name;
 use crate::session::passphrase;
@@ -52,6 +52,7 @@ pub async fn run(args: &JoinArgs, global: &Global, out: Output) -> Result<u8> {
     // A repeated run keeps a root that was replaced since.
     let root = bus.identity().root().or(joined.root);
     save_beside(&path, root)?;
+    save_head_beside(&path, bus.keys().access_head().await.map_err(to_join_failure)?)?;
     if !has_profile {
         let ca = path.with_extension("ca.crt");
         trust::write(&ca, &token.ca)?;

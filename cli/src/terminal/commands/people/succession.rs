@@ -10,7 +10,7 @@ use unibus_host::files::{Identity, PublicCard};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, matches};
-use unibus_proto::v1::{Dependency, RekeyUserResponse, RoomRole, UserRole, UserStatus};
+use unibus_proto::v1::{Dependency, RoomRole, UserRole, UserStatus};
 
 use super::user::{load_public_key_file, print_changed_user};
 use crate::base::exit::{Exit, Failure, Result};
@@ -19,7 +19,7 @@ use crate::operations::Summary;
 use crate::operations::people::succession::{
     self, ask_admins_advice, describe_dependencies, has_work, list, needs_successor, schedule_names,
 };
-use crate::operations::people::user::{pin_key, record};
+use crate::operations::people::user::{KeyChanges, pin_key, record};
 use crate::operations::people::{root, with_confirmation_status};
 use crate::operations::rooms::role_name;
 use crate::session::{During, bus, passphrase, sealer};
@@ -35,7 +35,7 @@ pub async fn revoke(user: &Handle, dry_run: bool, global: &Global, out: Output) 
     }
     let revoked = succession::revoke(cx, user).await?;
     let more = json!({ "missing": revoked.missing, "rooms": revoked.rooms.as_deref().map(dependent_rooms_json) });
-    print_changed_user(&revoked.user, more, &revoked.summary(), out)
+    print_changed_user(client, &revoked.user, more, &revoked.summary(), out).await
 }
 
 /// Runs `user hand-over`, which lets a successor take a user's place in that user's rooms.
@@ -138,11 +138,12 @@ pub async fn record_unreadable_jobs(
 
 /// Runs `user reinstate`, which gives a revoked user access again.
 pub async fn reinstate(user: &Handle, global: &Global, out: Output) -> Result<u8> {
-    let done = succession::reinstate(&context(global, out)?, user).await?;
+    let cx = &context(global, out)?;
+    let done = succession::reinstate(cx, user).await?;
     let left: Value =
         done.left.iter().map(|(subject, message)| json!({ "subject": subject, "message": message })).collect();
     let more = json!({ "missing": done.missing, "shared": done.shared, "left": left });
-    print_changed_user(&done.user, more, &done.summary(), out)
+    print_changed_user(&cx.client, &done.user, more, &done.summary(), out).await
 }
 
 /// Runs `user rekey`, which replaces a user's key, so that all of the user's earlier devices lose access.
@@ -164,7 +165,9 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         consequence += &format!(", which takes over:{}", describe_dependencies(&list(client, user).await?));
     }
     cx.confirm(&consequence, user.as_str())?;
-    let answer = replace_key(client, &card, readmits).await.during(format!("rekey user {user}"))?;
+    let step = format!("rekey user {user}");
+    refuse_current_key(client, &card, readmits, &step).await?;
+    let answer = Box::pin(client.rekey_user(&card)).await.during(step)?;
     pin_key(cx, &card).await?;
 
     let mut done = if readmits {
@@ -182,7 +185,7 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
         "rooms": rooms.as_deref().map(dependent_rooms_json),
         "handover": readmits.then(|| handover_json(&done)),
     });
-    let changed = answer.user.unwrap_or_default();
+    let changed = answer.user;
     let mut summary =
         Summary::line(record(&changed)).hint(format!("{user} now signs in only with the key {}", card.fingerprint()));
     if let Some(rooms) = rooms.filter(|rooms| !readmits && !rooms.is_empty()) {
@@ -198,36 +201,35 @@ pub async fn rekey(args: &RekeyArgs, global: &Global, out: Output) -> Result<u8>
              `unibusctl schedule resume`"
         ),
     };
-    let exit = print_changed_user(&changed, more, &with_confirmation_status(summary, &answer.missing, &next), out)?;
+    let exit =
+        print_changed_user(client, &changed, more, &with_confirmation_status(summary, &answer.missing, &next), out)
+            .await?;
     print_handover_summary(&done, out).map(|()| exit)
 }
 
-/// Replaces a user's key with the one on `card`. With `may_continue`, the call also succeeds if an interrupted run has
-/// already replaced it.
-async fn replace_key(
-    client: &Client,
-    card: &PublicCard,
-    may_continue: bool,
-) -> std::result::Result<RekeyUserResponse, Error> {
-    // Nodes revoke a user while they replace the key, so an interrupted run leaves the user revoked.
-    let before = client.user(&card.handle).await?;
-    if before.key_change.is_some() && before.user_key == card.user_key[..] && before.status() == UserStatus::Revoked {
-        let user = &card.handle;
-        let message = format!(
-            "{user} has this key already, and is revoked; nothing was changed. After a theft, make a new identity. If a \
-             change to this key was interrupted, run `unibusctl user reinstate {user}`, and repeat this command"
-        );
-        return Err(Error::new(ErrorCode::AlreadyExists, message));
+/// Fails if the key on `card` is the user's already, because an admin who gives the stolen key's file by mistake must
+/// not be told of a success. With `may_continue`, a key that has replaced another one is accepted, so that an
+/// interrupted run can be repeated.
+async fn refuse_current_key(client: &Client, card: &PublicCard, may_continue: bool, step: &str) -> Result<()> {
+    let user = &card.handle;
+    let before = client.user(user).await.during(step)?;
+    if before.user_key != card.user_key[..] {
+        return Ok(());
+    }
+    let is_revoked = before.status() == UserStatus::Revoked;
+    let is_certified = client.certified(user, sha256(&card.user_key)).await.during(step)?.is_some();
+    let is_replaced = KeyChanges::read(client).await?.of(&before).is_some();
+    // Nodes revoke a user while they replace the key, so only the log tells an interrupted run from a revocation.
+    if is_replaced && is_certified && (may_continue || is_revoked) {
+        return Ok(());
     }
 
-    match Box::pin(client.rekey_user(card)).await {
-        Err(error) if may_continue && error.code == ErrorCode::AlreadyExists => {
-            // A user who has never had another key has given the old file by mistake.
-            let user = Some(before).filter(|user| user.key_change.is_some()).ok_or(error)?;
-            client.confirm_rekey(user).await
-        }
-        replaced => replaced,
+    let mut remedy = format!("after a theft, give the file of a new identity: unibusctl identity new {user}");
+    if is_revoked {
+        remedy += &format!("; to give this key access again: unibusctl user reinstate {user}");
     }
+    let message = format!("{step}: {user} has this key already; nothing was changed");
+    Err(Failure::of_code(ErrorCode::AlreadyExists, message).remedy(remedy))
 }
 
 fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
@@ -245,6 +247,7 @@ fn load_identity(user: &Handle, file: &Path) -> Result<Identity> {
 /// root of trust next to the identity's `file`.
 async fn resume_schedules_as(client: &Client, identity: Identity, file: &Path, done: &mut Handover) -> Result<()> {
     root::save_beside(file, client.find_root().await.during("look up the root")?)?;
+    root::pass_head_on(client, file).await?;
     let bus = Unibus::with_store(client.as_user(identity), KeyStore::in_memory());
     let mut resumed = with_retry_remedy(bus.resume_schedules().await, "resume schedules")?;
     resumed.left.retain(|(room, _)| done.left.iter().all(|(other, _)| other != room));

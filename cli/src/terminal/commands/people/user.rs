@@ -4,11 +4,12 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use unibus_client::Client;
+use unibus_client::e2e::ReplacedKey;
 use unibus_host::files::PublicCard;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::Handle;
 use unibus_proto::principal::Principal;
-use unibus_proto::v1::{KeyChange, User, UserRole, UserStatus};
+use unibus_proto::v1::{User, UserRole, UserStatus};
 
 use super::{grant, invitation, succession};
 use crate::base::exit::{Exit, Failure, Result};
@@ -17,7 +18,7 @@ use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
 use crate::operations::Summary;
 use crate::operations::people::root;
-use crate::operations::people::user::{fingerprint, key_change, pin_key, role_name, set_role, status_name};
+use crate::operations::people::user::{KeyChanges, fingerprint, pin_key, role_name, set_role, status_name};
 use crate::session::{During, Session, sealer};
 use crate::terminal::args::{Global, UserAddArgs, UserCommand};
 use crate::terminal::context;
@@ -29,8 +30,16 @@ const COLUMNS: [Column<'_>; 6] =
 pub async fn run(command: &UserCommand, global: &Global, out: Output) -> Result<u8> {
     match command {
         UserCommand::Role { handle, role } => {
-            let changed = set_role(&context(global, out)?, handle, *role).await?;
-            print_changed_user(&changed.user, json!({ "missing": changed.missing }), &changed.summary(), out)
+            let cx = &context(global, out)?;
+            let changed = set_role(cx, handle, *role).await?;
+            print_changed_user(
+                &cx.client,
+                &changed.user,
+                json!({ "missing": changed.missing }),
+                &changed.summary(),
+                out,
+            )
+            .await
         }
         UserCommand::Revoke { handle, dry_run } => succession::revoke(handle, *dry_run, global, out).await,
         UserCommand::HandOver(args) => Box::pin(succession::hand_over(args, global, out)).await,
@@ -52,7 +61,7 @@ async fn add_list_or_show_user(command: &UserCommand, global: &Global, out: Outp
         UserCommand::List { limit } => list_users(&client, limit.unwrap_or(usize::MAX), out).await,
         UserCommand::Info { handle } => {
             let user = client.user(handle).await.during(format!("user {handle}"))?;
-            print_user(&user, out)
+            print_user(&user, KeyChanges::for_display(&client).await.of(&user), out)
         }
         _ => Ok(()),
     }
@@ -122,23 +131,21 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
         return Err(Failure::local(message).remedy(format!("unibusctl user reinstate {}", args.handle)));
     }
     pin_key(cx, &card).await?;
+    let change = KeyChanges::for_display(client).await.of(&user);
     out.json_or_text(
         "user_add",
         || {
-            let mut value = user_json(&user);
+            let mut value = user_json(&user, change);
             value["created_now"] = answer.created.into();
-            value["applied_index"] = answer.applied_index.into();
             value
         },
         || card.fingerprint(),
     )?;
     let what = if answer.created { "added" } else { "was there already" };
     out.hint(format!(
-        "{} {what} as {}; stored on a majority of the nodes (entry {} of the cluster's metadata log)\nnext: unibusctl \
-         room member add SUBJECT {0} --role reader",
+        "{} {what} as {}\nnext: unibusctl room member add SUBJECT {0} --role reader",
         args.handle,
         role_name(user.role()),
-        answer.applied_index,
     ));
     Ok(())
 }
@@ -147,8 +154,9 @@ async fn list_users(client: &Client, limit: usize, out: Output) -> Result<()> {
     let mut users = client.list_users().await.during("list users")?;
     let total = users.len();
     users.truncate(limit);
+    let changes = KeyChanges::for_display(client).await;
     if out.json {
-        let list: Vec<_> = users.iter().map(user_json).collect();
+        let list: Vec<_> = users.iter().map(|user| user_json(user, changes.of(user))).collect();
         return out.object("user_list", json!({ "users": list, "more": total > limit }));
     }
     let row = |user: &User| {
@@ -158,7 +166,7 @@ async fn list_users(client: &Client, limit: usize, out: Output) -> Result<()> {
             status_name(user.status()).into(),
             rfc3339(user.created_ms),
             fingerprint(user),
-            key_change(user).map_or_else(|| "-".into(), |change| key_change_text(&change)),
+            changes.of(user).map_or_else(|| "-".into(), |change| key_change_text(&change)),
         ]
     };
     out.table(&COLUMNS, &users.iter().map(row).collect::<Vec<_>>())?;
@@ -172,9 +180,9 @@ async fn list_users(client: &Client, limit: usize, out: Output) -> Result<()> {
     Ok(())
 }
 
-fn print_user(user: &User, out: Output) -> Result<()> {
+fn print_user(user: &User, change: Option<ReplacedKey>, out: Output) -> Result<()> {
     if out.json {
-        return out.object("user", user_json(user));
+        return out.object("user", user_json(user, change));
     }
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     let mut rows = vec![
@@ -184,17 +192,23 @@ fn print_user(user: &User, out: Output) -> Result<()> {
         row("added", rfc3339(user.created_ms)),
         row("key fingerprint", fingerprint(user)),
     ];
-    rows.extend(key_change(user).map(|change| row("key replaced", key_change_text(&change))));
+    rows.extend(change.map(|change| row("key replaced", key_change_text(&change))));
     out.table(&FIELD_VALUE_COLUMNS, &rows)
 }
 
-fn key_change_text(change: &KeyChange) -> String {
-    format!("{} by {}", rfc3339(change.created_ms), change.actor_user)
+fn key_change_text(change: &ReplacedKey) -> String {
+    format!("{} by {}", rfc3339(change.at_ms), change.by)
 }
 
 /// Prints a user after a change, and returns the exit code. JSON output also includes the fields of the object `more`.
-pub(super) fn print_changed_user(user: &User, more: Value, summary: &Summary, out: Output) -> Result<u8> {
-    let mut value = user_json(user);
+pub(super) async fn print_changed_user(
+    client: &Client,
+    user: &User,
+    more: Value,
+    summary: &Summary,
+    out: Output,
+) -> Result<u8> {
+    let mut value = user_json(user, KeyChanges::for_display(client).await.of(user));
     for (name, field) in more.as_object().into_iter().flatten() {
         value[name] = field.clone();
     }
@@ -230,7 +244,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
     let identity = cx.client.identity();
     let fingerprint = identity.public_card().fingerprint();
     let user = cx.client.user(&identity.handle).await.during("whoami")?;
-    let key_change = key_change(&user);
+    let key_change = KeyChanges::for_display(&cx.client).await.of(&user);
     let device_expires = (identity.expires_ms != 0).then(|| rfc3339(identity.expires_ms));
     let grants = match global.verbose {
         true => cx.client.list_grants(Some(&Principal::User(identity.handle.clone()))).await.during("whoami")?,
@@ -244,8 +258,8 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
                 "user": me.user,
                 "device": hex(&me.device_id),
                 "key_fingerprint": fingerprint,
-                "key_replaced": key_change.as_ref().map(|change| rfc3339(change.created_ms)),
-                "key_replaced_by": key_change.as_ref().map(|change| &change.actor_user),
+                "key_replaced": key_change.as_ref().map(|change| rfc3339(change.at_ms)),
+                "key_replaced_by": key_change.as_ref().map(|change| &change.by),
                 "role": me.role,
                 "root": root,
                 "keys_to_compare": others.iter().map(|(user, _)| user.as_str()).collect::<Vec<_>>(),
@@ -296,16 +310,15 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
 }
 
 /// Converts a user's name, role, status and key details to the JSON object that `--json` prints.
-fn user_json(user: &User) -> Value {
-    let change = key_change(user);
+fn user_json(user: &User, change: Option<ReplacedKey>) -> Value {
     json!({
         "handle": user.handle,
         "role": role_name(user.role()),
         "status": status_name(user.status()),
         "created": rfc3339(user.created_ms),
         "key_fingerprint": fingerprint(user),
-        "key_replaced": change.as_ref().map(|change| rfc3339(change.created_ms)),
-        "key_replaced_by": change.as_ref().map(|change| &change.actor_user),
+        "key_replaced": change.as_ref().map(|change| rfc3339(change.at_ms)),
+        "key_replaced_by": change.as_ref().map(|change| &change.by),
     })
 }
 
@@ -347,7 +360,7 @@ mod tests {
             status: UserStatus::Active.into(),
             ..User::default()
         };
-        let value = user_json(&user);
+        let value = user_json(&user, None);
         assert_eq!(value["key_fingerprint"], bob.public_card().fingerprint());
         assert_eq!((value["role"].as_str(), value["status"].as_str()), (Some("admin"), Some("active")));
     }

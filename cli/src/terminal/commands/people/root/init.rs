@@ -8,21 +8,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use unibus_client::{Client, Ending, ErrorCode, Unibus};
+use unibus_client::{Client, Ending, ErrorCode};
 use unibus_host::files::{CredentialBundle, Identity, Root};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{DeviceKind, RoomRole, User, UserStatus};
 
-use super::upgrade::Existing;
-use super::{certify, creations, rooms};
+use super::existing::{Existing, Outcome, sign_earlier_ends};
+use super::{rooms, takeover};
 use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::Output;
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::ending::{Aftermath, Consent, warn_of_revived_keys};
+use crate::operations::people::ending::follow_up_as;
 use crate::operations::people::root::{REPLACE_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::operations::people::service::shares_certificate;
 use crate::operations::people::succession::try_list;
@@ -34,15 +34,19 @@ use crate::terminal::context;
 const STEP: &str = "set up the root";
 const ROOT_USER_NAME: &str = "recovery";
 
-/// Runs `trust init`, which creates or replaces the cluster's root of trust, and certifies users and rooms.
+/// Runs `trust init`, which creates or replaces the cluster's root of trust, and adds to the access log the users
+/// whom it lacks.
 pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<Exit> {
     let cx = &context(global, out)?;
     let client = &cx.client;
     // Only admins may list the users, so anybody else stops here.
     let users = client.list_users().await.during(STEP)?;
-    if let Some(unknown) = args.users.iter().find(|named| users.iter().all(|user| user.handle != named.as_str())) {
-        let message = format!("--user {unknown}: there is no such user; nothing was changed");
-        return Err(Failure::usage(message).remedy("unibusctl user list"));
+    match Box::pin(client.migrate_certificates()).await {
+        Ok(true) => out.hint("began the access log from the certificates of the cluster's root"),
+        Ok(false) => {}
+        // An admin without a certificate can still take over.
+        Err(error) if args.replace && error.code == ErrorCode::Forbidden => {}
+        Err(error) => return Err(error).during(STEP),
     }
     let own_root = client.find_root().await.during(STEP)?;
     let reported_root = client.cluster_root().await.during(STEP)?;
@@ -55,12 +59,8 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         true => own_root.is_none(),
         false => reported_root.is_none() || (marker.exists() && bundle_file.exists()),
     };
-    if is_first_root && !args.users.is_empty() {
-        let message = "--user: the cluster's first root certifies all users together; nothing was changed";
-        return Err(Failure::usage(message).remedy("revoke the users who should have no access, and omit --user"));
-    }
     let existing = match is_first_root {
-        true => Some(Box::pin(Existing::read(client, &users, out)).await?),
+        true => Some(Box::pin(Existing::read_with_rooms(client, &users, out)).await?),
         false => None,
     };
 
@@ -90,16 +90,18 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         out.hint(super::describe_root(&certificate));
     }
 
-    Box::pin(warn_of_revived_keys(cx, &bus, &users)).await.map_err(Failure::partly)?;
     let certified = match existing {
-        Some(existing) => Box::pin(existing.certify(bus.client(), out)).await,
-        None => Box::pin(certify_missing(client, &bus, args, global, out)).await,
+        Some(existing) => existing.sign(bus.client(), out).await,
+        None => Box::pin(offer_missing_users(bus.client(), &users, global, out)).await,
     };
     let certified = certified.map_err(Failure::partly)?;
-    Box::pin(end_lost_keys(cx, &bus, &args.users, is_first_root)).await.map_err(Failure::partly)?;
+    Box::pin(sign_earlier_ends(bus.client(), &users)).await.map_err(Failure::partly)?;
+    for user in holders(&users, &other_roots([own_root, reported_root], root)) {
+        follow_up_as(cx, &bus, &[], &user, Ending::Access).await;
+    }
     // The question about the first root has covered the spare admin.
     let consent = Global { yes: global.yes || is_first_root, ..global.clone() };
-    let offered = match args.no_spare_admin || !args.users.is_empty() {
+    let offered = match args.no_spare_admin {
         true => rooms::SpareAdminOutcome::default(),
         false => rooms::offer_spare_admin(&bus, &certificate, &removal.rooms, &consent, out)
             .await
@@ -115,7 +117,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         "spare_admin": certificate.is_spare_admin,
         "credentials_file": file,
         "certified": certified.users,
-        "uncertified": certified.uncertified,
+        "uncertified": certified.left_out,
         "certified_rooms": certified.rooms,
         "rooms": offered.added,
     });
@@ -136,7 +138,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
         };
         out.hint(format!("next: move {file} off this machine{others}"));
     }
-    let is_complete = !removal.has_failed && certified.uncertified.is_empty() && !offered.has_failed;
+    let is_complete = !removal.has_failed && certified.left_out.is_empty() && !offered.has_failed;
     Ok(if is_complete { Exit::Done } else { Exit::Partly })
 }
 
@@ -152,37 +154,29 @@ fn file_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::local(format!("{STEP}: {}: {error}", path.display()))
 }
 
-/// Offers to certify the users and rooms that lack a certificate under the root of `bus`. `earlier` has the root that the
-/// caller trusted before this command.
-async fn certify_missing(
-    earlier: &Client,
-    bus: &Unibus,
-    args: &TrustInitArgs,
-    global: &Global,
-    out: Output,
-) -> Result<certify::Outcome> {
-    let mut outcome = certify::certify_uncertified_users(bus, &args.users, args.replace, global, out).await?;
-    if args.users.is_empty() {
-        let offer = creations::offer_room_certificates(earlier, bus, &outcome.uncertified, global, out);
-        outcome.rooms = Box::pin(offer).await?;
+/// Adds the users whom the access log lacks, if the caller agrees. `all` are all users of the cluster.
+async fn offer_missing_users(client: &Client, all: &[User], global: &Global, out: Output) -> Result<Outcome> {
+    let missing = Existing::read_users(client, all, out).await?;
+    if !missing.is_empty() {
+        client.check_can_certify("certify users").await?;
+        out.notify(missing.describe().join("\n"));
+        if let Err(failure) = confirm_loss(global, out, "only the nodes report these keys and rights", "certify") {
+            out.notify(format!("{}\nfirst revoke the users who do not belong there", failure.message));
+            return Ok(missing.decline());
+        }
     }
-    Ok(outcome)
+    missing.sign(client, out).await
 }
 
-/// Signs the ends that are due for the `named` users, or for all users if `named` is empty. That includes a root that
-/// was just replaced. With `is_confirmed`, the caller has just vouched for all users and rooms.
-async fn end_lost_keys(cx: &Context, bus: &Unibus, named: &[Handle], is_confirmed: bool) -> Result<()> {
-    let mut users = bus.client().list_unended().await.during("list the keys that have not ended")?;
-    users.retain(|user| named.is_empty() || named.contains(user));
-    let consent = match (is_confirmed, named.is_empty()) {
-        (true, _) => Consent::Given,
-        (false, false) => Consent::Assumable,
-        (false, true) => Consent::InPerson,
-    };
-    for user in &users {
-        Aftermath::on(bus.clone(), cx, user, Ending::Reported).with_consent(consent).run().await;
-    }
-    Ok(())
+/// Returns those of the `known` roots that are not `current`.
+fn other_roots(known: [Option<Root>; 2], current: Root) -> Vec<Root> {
+    known.into_iter().flatten().filter(|root| *root != current).collect()
+}
+
+/// Returns the names of the `users` whose keys are among `roots`.
+fn holders(users: &[User], roots: &[Root]) -> Vec<Handle> {
+    let holders = users.iter().filter(|user| roots.contains(&Root(sha256(&user.user_key))));
+    holders.filter_map(|user| user.handle.parse().ok()).collect()
 }
 
 /// The inputs for creating a root of trust, or for finishing an interrupted creation.
@@ -208,12 +202,10 @@ impl RootCreation<'_> {
         let bundle = saved.unwrap_or_else(|| self.generate_root_bundle());
         let name = &bundle.identity.handle;
         let root = Root::of(&bundle.identity);
-        let earlier: Vec<Root> =
-            [self.own_root, self.reported_root].into_iter().flatten().filter(|it| *it != root).collect();
+        let earlier = other_roots([self.own_root, self.reported_root], root);
         self.validate_new_root(root, &earlier)?;
 
-        let holders = self.users.iter().filter(|user| earlier.contains(&Root(sha256(&user.user_key))));
-        let revoked: Vec<Handle> = holders.filter_map(|user| user.handle.parse().ok()).collect();
+        let revoked = holders(self.users, &earlier);
         for user in &revoked {
             Box::pin(warn_of_last_admin(self.cx, user)).await;
         }
@@ -222,6 +214,12 @@ impl RootCreation<'_> {
         }
         if self.reported_root != Some(root) || self.existing.is_some() {
             out.notify(self.describe_consequences(name, &revoked));
+            if let Some(reported) = self.reported_root.filter(|reported| *reported != root) {
+                Box::pin(takeover::describe(client, self.own_root, reported))
+                    .await?
+                    .iter()
+                    .for_each(|line| out.notify(line));
+            }
             confirm_loss(global, out, &format!("the key of {name} will be the cluster's root"), name.as_str())?;
         }
 
@@ -245,12 +243,7 @@ impl RootCreation<'_> {
             return Err(failure.partly().remedy(again));
         }
         out.hint(format!("the root is the key of user {name}, in {file} (secret: it cannot be recovered)"));
-
-        for user in revoked {
-            let done = client.revoke_user(&user).await.during(format!("revoke the earlier root, {user}"));
-            done.map_err(|failure| failure.partly().remedy(format!("run `unibusctl user revoke {user}`; {again}")))?;
-            out.hint(format!("{user} has no access any more"));
-        }
+        revoked.iter().for_each(|user| out.hint(format!("{user} has no access any more")));
         Ok(root)
     }
 
@@ -304,9 +297,12 @@ impl RootCreation<'_> {
                 self.file.display()
             ),
         }];
-        lines.extend(self.existing.iter().flat_map(|existing| existing.describe(!self.args.no_spare_admin)));
+        if self.existing.is_some() && !self.args.no_spare_admin {
+            lines.push("It also joins the rooms that you administer, and can read their earlier messages.".into());
+        }
+        lines.extend(self.existing.iter().flat_map(|existing| existing.describe()));
         lines.extend(revoked.iter().map(|user| {
-            format!("The earlier root, {user}, will be revoked. All people and services will need the new root.")
+            format!("The earlier root, {user}, will be revoked. People and services must be given the new one.")
         }));
         lines.join("\n")
     }

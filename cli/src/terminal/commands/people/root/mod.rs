@@ -1,16 +1,16 @@
 //! The root of trust: `trust init`, `trust root`, `trust room` and `trust show`.
 
-mod certify;
-pub mod creations;
+mod creations;
+mod existing;
 mod init;
 mod rooms;
 mod show;
-mod upgrade;
+mod takeover;
 
 use std::path::PathBuf;
 
 use serde_json::json;
-use unibus_client::{Certified, Client, Unibus};
+use unibus_client::{Certified, Client, ErrorCode, Unibus};
 use unibus_host::files::Root;
 
 use crate::base::exit::{Exit, Failure, Result};
@@ -43,13 +43,24 @@ pub async fn save_or_print_root(args: &TrustRootArgs, global: &Global, out: Outp
     }
     // This comes first, so that a device without a root does not adopt another one than the given one.
     let bus = bus_trusting_root(cx, root)?;
-    let certificate = bus.client().root_certificate().await.during(STEP)?;
+    match bus.client().root_certificate().await {
+        // The nodes contradict this device's access log, and the caller is about to settle that.
+        Err(error) if error.code == ErrorCode::Corrupt => {}
+        checked => drop(checked.during(STEP)?),
+    }
     let earlier = cx.client.find_root().await.during(STEP)?.filter(|earlier| *earlier != root);
     if let Some(earlier) = earlier.filter(|_| !args.replace) {
         let message = format!("{STEP} {root}: this device trusts the root {earlier}; nothing was changed");
         return Err(Failure::local(message).remedy("if an admin has told you that it was replaced, add --replace"));
     }
 
+    if Box::pin(bus.client().follow_nodes_log()).await.during(STEP)? {
+        out.warn(WarningCode::HistoryCut.with(
+            "the cluster lacks changes of access that this device has seen. The device now follows the cluster's access \
+             log, and still refuses the keys that had ended. Check: unibusctl user list",
+        ));
+    }
+    let certificate = bus.client().root_certificate().await.during(STEP)?;
     let removal = remove_replaced_root(cx, &bus_for_removal(cx, root)?, earlier).await?;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
@@ -73,8 +84,7 @@ pub async fn save_or_print_root(args: &TrustRootArgs, global: &Global, out: Outp
 pub async fn warn_if_root_outdated(client: &Client, invited: Root, out: Output) {
     if matches!(client.cluster_root().await, Ok(Some(reported)) if reported.fingerprint[..] != invited.0) {
         out.warn(WarningCode::RootMismatch.with(format!(
-            "the invitation has a root that the cluster has replaced. Have an admin certify you with `unibusctl trust \
-             init`, {REPLACE_ROOT_ADVICE}"
+            "the invitation has a root that the cluster has replaced. To give your rooms a spare admin, {REPLACE_ROOT_ADVICE}"
         )));
     }
 }
@@ -91,7 +101,7 @@ fn bus_trusting_root(cx: &Context, root: Root) -> Result<Unibus> {
     bus(cx.client.as_user(cx.client.identity().clone().with_root(Some(root))))
 }
 
-/// Like [`bus_trusting_root`], for removing a replaced root from rooms whose creators `root` may not have certified yet.
+/// Like [`bus_trusting_root`], for removing a replaced root also from rooms that the caller would refuse.
 fn bus_for_removal(cx: &Context, root: Root) -> Result<Unibus> {
     Ok(bus_trusting_root(cx, root)?.trusting(cx.credentials.trust().clone().accepting_any_creator()))
 }

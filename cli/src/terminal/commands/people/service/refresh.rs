@@ -7,6 +7,7 @@ use unibus_host::files::CredentialBundle;
 
 use crate::base::exit::{Exit, Result};
 use crate::base::output::Output;
+use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::bundle::{client_of, file_failure, is_unfinished, renewed, trust_of, warn_of_refusals};
 use crate::session::During;
@@ -47,6 +48,15 @@ async fn refresh_file(cx: &Context, path: &Path, earlier: CredentialBundle, out:
 
     if let Some(root) = bundle.identity.root().filter(|root| Some(*root) != earlier.identity.root()) {
         out.notify(format!("note: {} now has the root {root}", path.display()));
+    }
+    if let Some(head) = earlier.identity.access_head()
+        && cx.client.access_log().await.during("read the access log")?.hash_at(head.height) != Some(head.hash)
+    {
+        out.warn(WarningCode::HistoryCut.with(format!(
+            "{} knew changes of access that the cluster lacks. Before you deploy it, check `unibusctl user list`, and \
+             revoke again whoever had been revoked",
+            path.display()
+        )));
     }
     let rooms: Vec<_> = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
     Box::pin(warn_of_refusals(cx, &bundle, &rooms)).await;

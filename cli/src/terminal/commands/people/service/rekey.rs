@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use unibus_client::e2e::HeldKeyrings;
-use unibus_client::{ErrorCode, RoomCreation, Unibus, keeper_identity};
+use unibus_client::{ErrorCode, Unibus, keeper_identity};
 use unibus_host::files::{CredentialBundle, Identity};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -17,7 +17,7 @@ use crate::base::time::now_ms;
 use crate::operations::people::bundle::{self, file_failure};
 use crate::operations::people::{device, user};
 use crate::session::{During, bus};
-use crate::terminal::commands::people::{root, succession};
+use crate::terminal::commands::people::succession;
 
 /// Generates and saves a new keeper: the credentials that hold a service's user key, with which admins issue its
 /// secrets. Before that, it asks for confirmation and prepares the service's rooms for the new key. The key is not yet
@@ -77,13 +77,8 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
         }
         entrusted.extend(subject.parse::<Subject>().ok().filter(|_| is_own || is_adopted).map(|it| (it, is_adopted)));
     }
-    let created = Box::pin(rooms_created_with_old_key(rotation, &rooms)).await?;
-    for creation in &created {
-        consequence += &format!("; you certify its room {}, which all services then accept", creation.subject);
-    }
     cx.confirm_loss(&consequence, name.as_str())?;
 
-    Box::pin(root::creations::sign_room_certificates(client, &created, rotation.out)).await?;
     if let Some(service) = service {
         let card = client.identity().public_card();
         for (subject, is_adopted) in entrusted {
@@ -97,22 +92,6 @@ pub async fn create_keeper(rotation: &Rotation<'_>) -> Result<CredentialBundle> 
     let keeper = bundle::build_unfinished(cx, identity).await?;
     keeper.save(keeper_file).map_err(file_failure)?;
     Ok(keeper)
-}
-
-/// Returns the rooms that the service created with its old key, and that it will accept under the new key only if an
-/// admin certifies them. With `--leaked` the list is empty: a thief may have created some of them, so a person must
-/// review each.
-async fn rooms_created_with_old_key(rotation: &Rotation<'_>, rooms: &[Dependency]) -> Result<Vec<RoomCreation>> {
-    let client = &rotation.cx.client;
-    let Some((earlier, _)) = &rotation.old_identity else { return Ok(Vec::new()) };
-    let key = earlier.user_key.as_bytes();
-    if rotation.args.leaked || rotation.user.user_key != key[..] {
-        return Ok(Vec::new());
-    }
-    let subjects = rooms.iter().filter_map(|room| room.subject.parse().ok()).collect();
-    let mut created = root::creations::rooms_needing_certificate(client, subjects).await?;
-    created.retain(|creation| creation.fingerprint == sha256(key));
-    Ok(created)
 }
 
 /// Generates an identity with a new user key for the service or agent. Admins keep this identity to issue later
@@ -177,19 +156,11 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
         Some(service) => service.keys().hold_keyrings().await.during("open the keyrings of its rooms")?,
         None => HeldKeyrings::default(),
     };
-    let is_repeated = rotation.user.user_key == card.user_key[..];
-    if is_repeated && rotation.user.status() == UserStatus::Revoked {
-        // Nodes revoke a user while they replace the key, so an interrupted run leaves the user revoked.
+    if rotation.user.user_key == card.user_key[..] && rotation.user.status() == UserStatus::Revoked {
+        // The service regains access with its new key, but repeating an interrupted replacement reinstates nobody.
         client.reinstate_user(name).await.during("reinstate it")?;
     }
-    let missing = match client.rekey_user(&card).await {
-        // The repeated call has found no certificate to complete.
-        Err(error) if error.code == ErrorCode::AlreadyExists => {
-            let user = client.user(name).await.during("look it up")?;
-            client.confirm_rekey(user).await.during("confirm its new key")?.missing
-        }
-        replaced => replaced.during("replace its key")?.missing,
-    };
+    let missing = client.rekey_user(&card).await.during("replace its key")?.missing;
     left.extend(missing.iter().map(|place| format!("the new key is not confirmed yet: {place}")));
     user::pin_key(rotation.cx, &card).await?;
     let as_keeper = Unibus::from_client(bundle::client_of(client, keeper)).keys_in_memory();

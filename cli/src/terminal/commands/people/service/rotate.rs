@@ -7,7 +7,6 @@ use unibus_client::e2e::Trust;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Handover, Unibus, is_keeper};
 use unibus_host::files::{CredentialBundle, Identity, trust_path};
-use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, User, UserStatus};
 
@@ -18,12 +17,13 @@ use crate::base::random::fill;
 use crate::base::time::{now_ms, rfc3339};
 use crate::base::warning::WarningCode;
 use crate::operations::people::bundle::{self, file_failure};
-use crate::operations::people::ending::{Aftermath, Consent};
-use crate::operations::people::{trust, user, with_confirmation_status};
+use crate::operations::people::ending::follow_up_as;
+use crate::operations::people::user::KeyChanges;
+use crate::operations::people::{root, trust, with_confirmation_status};
 use crate::operations::state::times::describe_times;
 use crate::operations::{Context, Summary};
-use crate::session::During;
 use crate::session::profile::ProfileStore;
+use crate::session::{During, bus};
 use crate::terminal::args::ServiceRotateArgs;
 
 /// Maximum number of characters of a schedule's body that the confirmation shows.
@@ -68,7 +68,7 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
     if let Some(keeper) = finished {
         require_usable_keeper(keeper, &keeper_file, &user)?;
     }
-    let (target, earlier) = choose_secret_destination(args, output, &user)?;
+    let (target, earlier) = choose_secret_destination(args, output, &user, &KeyChanges::read(&cx.client).await?)?;
     if args.finish {
         let keeper = finished.ok_or_else(|| {
             Failure::local(format!("--finish: found no complete keeper in {}", keeper_file.display()))
@@ -150,12 +150,11 @@ fn choose_secret_destination(
     args: &ServiceRotateArgs,
     output: Option<PathBuf>,
     user: &User,
+    changes: &KeyChanges,
 ) -> Result<(SecretDestination, Option<(Identity, Trust)>)> {
     let name = &args.name;
     let is_replaceable = |identity: &Identity| {
-        let key = identity.user_key.as_bytes();
-        let was_key = user::key_change(user).is_some_and(|change| change.previous_key_fingerprint == sha256(key)[..]);
-        identity.handle == *name && !is_keeper(identity) && (was_key || user.user_key == key[..])
+        identity.handle == *name && !is_keeper(identity) && changes.has_had(user, identity.user_key.as_bytes())
     };
     let load = |path: &Path| CredentialBundle::load(path).ok().filter(|bundle| is_replaceable(&bundle.identity));
 
@@ -205,11 +204,7 @@ impl Rotation<'_> {
         if is_new_key || self.args.leaked {
             let ending = if is_new_key { Ending::Reported } else { Ending::Devices(ended.devices.clone()) };
             let as_service = bundle::bus_of(client, &stored)?;
-            Aftermath::new(self.cx, &self.args.name, ending)?
-                .also_as(as_service)
-                .with_consent(if self.args.leaked { Consent::InPerson } else { Consent::Assumable })
-                .run()
-                .await;
+            follow_up_as(self.cx, &bus(client.clone())?, &[as_service], &self.args.name, ending).await;
         }
         let began_ms = now_ms();
         let identity = if is_new_key { keeper.current().await } else { keeper.rotate().await };
@@ -239,7 +234,7 @@ impl Rotation<'_> {
 
         let mut renewed = bundle.clone();
         renewed.identity =
-            stored.identity.with_root(bundle.identity.root()).with_ended_keys(bundle.identity.ended_keys());
+            stored.identity.with_root(bundle.identity.root()).with_access_head(bundle.identity.access_head());
         // A keeper may be on a read-only medium. Only a new one must record that it is complete.
         if let Err(error) = renewed.replace(&self.keeper_file)
             && is_new_key
@@ -255,7 +250,8 @@ impl Rotation<'_> {
             SecretDestination::Bundle(path) => bundle.replace(path).map_err(file_failure),
             SecretDestination::Identity(path) => {
                 trust::write(&trust_path(path), &bundle::trust_of(bundle)?.to_text())?;
-                bundle.identity.root().map_or(Ok(()), |root| root.save_beside(path)).map_err(file_failure)?;
+                root::save_beside(path, bundle.identity.root())?;
+                root::save_head_beside(path, bundle.identity.access_head())?;
                 bundle.identity.replace(path, None, fill).map_err(file_failure)
             }
         }
