@@ -4,6 +4,7 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::journal_gift::{Gift, HandOver};
 use unibus_proto::v1::{Dependency, RoomRole, StateKind, UserStatus};
 
 use crate::bus::{Unibus, invalid_error, parse_subject};
@@ -78,6 +79,8 @@ impl Unibus {
         if self.client.pass_role(room, from, to, key).await? {
             done.rooms.push(room.clone());
         }
+        let gift = Gift::HandOver(HandOver { from: from.to_string() });
+        self.client.journal_gifts(room, vec![(to.to_string(), gift)]).await;
         // The keys come first, because a worker sets aside the jobs that it cannot read.
         if !shares_all {
             self.pass_keyrings_to_successor(room, from, to, done).await?;
@@ -128,7 +131,7 @@ impl Unibus {
         Ok(done)
     }
 
-    async fn readmit_to_room(
+    pub(crate) async fn readmit_to_room(
         &self,
         room: &Subject,
         user: &Handle,

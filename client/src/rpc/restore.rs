@@ -1,4 +1,4 @@
-//! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and storing and reading the
+//! Calls about restores of the cluster: finding where a restore has cut a room's timeline, and reading the
 //! signed notices that confirm restores. Also restores a single room and its consumers from a backup.
 
 use unibus_macros::compiled_once;
@@ -18,7 +18,6 @@ unary!(read find_cut, "RestoreService/FindCut", v1::FindCutRequest, v1::FindCutR
 unary!(restore_consumer, "RestoreService/RestoreConsumer", v1::RestoreConsumerRequest, v1::RestoreConsumerResponse);
 unary!(restore_room, "RestoreService/RestoreRoom", v1::RestoreRoomRequest, v1::RestoreRoomResponse);
 unary!(read restores_list, "RestoreService/ListRestores", v1::ListRestoresRequest, v1::ListRestoresResponse);
-unary!(put_notice, "RestoreService/PutRestoreNotice", v1::PutRestoreNoticeRequest, v1::PutRestoreNoticeResponse);
 
 #[compiled_once]
 impl Client {
@@ -58,18 +57,6 @@ impl Client {
     #[doc(hidden)]
     pub async fn last_restore_ms(&self) -> Result<Option<u64>, Error> {
         Ok(Some(self.list_restores().await?.history).filter(|history| *history > 0))
-    }
-
-    /// Stores the signed notice of a restore, in place of an earlier one. Only for admins of the cluster.
-    #[doc(hidden)]
-    pub async fn put_restore_notice(&self, notice: v1::RestoreNotice) -> Result<(), Error> {
-        if !self.has_authority_signature(&notice) {
-            let message = "restore notice: it is not signed by a certificate authority that this client trusts, so devices \
-                           would ignore it; sign it with the client authority of this cluster's plan";
-            return Err(Error::new(ErrorCode::Invalid, message));
-        }
-        let request = v1::PutRestoreNoticeRequest { notice: Some(notice) };
-        self.core.put_notice(&self.core.target(Target::Any), request).await.map(drop)
     }
 
     /// Returns a random producer id.
@@ -160,10 +147,10 @@ impl Client {
         Ok(notices)
     }
 
-    /// Returns whether a signed notice says that the cluster was restored from a backup.
-    #[doc(hidden)]
-    pub async fn has_restore_notice(&self) -> Result<bool, Error> {
-        Ok(!self.fetch_verified_restore_notices().await?.is_empty())
+    /// Returns the notice of the cluster's last restore according to the nodes, if it has one.
+    pub(crate) async fn last_restore_notice(&self) -> Result<Option<v1::RestoreNotice>, Error> {
+        let listed = self.list_restores().await?;
+        Ok(listed.notices.into_iter().find(|notice| notice.history == listed.history))
     }
 
     async fn list_restores(&self) -> Result<v1::ListRestoresResponse, Error> {

@@ -64,6 +64,7 @@ impl Handover {
 
 #[derive(Clone)]
 struct Membership {
+    id: u64,
     role: RoomRole,
     key: Bytes,
     /// True if the user was removed in order to be added again with the new key in `key`.
@@ -75,13 +76,14 @@ struct Membership {
 pub(crate) struct Memberships(BTreeMap<String, Membership>);
 
 impl Memberships {
-    /// Applies a roster event, and returns the resulting members.
-    pub(super) fn after(mut self, event: &RosterEvent) -> Self {
+    /// Applies a roster event whose payload has this `hash`, and returns the resulting members.
+    pub(super) fn after(mut self, event: &RosterEvent, hash: &[u8; 32]) -> Self {
         let before = self.0.remove(&event.subject_user);
         let role = event.role();
         let after = match event.op() {
             RosterOp::Create | RosterOp::Add => {
-                Some(Membership { role, key: event.subject_key_fingerprint.clone(), is_returning: false })
+                let key = event.subject_key_fingerprint.clone();
+                Some(Membership { id: unibus_trust::membership_id(hash), role, key, is_returning: false })
             }
             RosterOp::Role => before.map(|before| Membership { role, ..before }),
             RosterOp::Remove if !event.returning_key.is_empty() => {
@@ -103,6 +105,11 @@ impl Memberships {
     /// fingerprint.
     pub(super) fn awaits_key(&self, key: [u8; 32]) -> bool {
         self.0.values().any(|member| member.is_returning && member.key == key[..])
+    }
+
+    /// Returns the id of a member's membership, and the role.
+    pub(super) fn membership_of(&self, user: &str) -> Option<(u64, RoomRole)> {
+        self.0.get(user).filter(|member| !member.is_returning).map(|member| (member.id, member.role))
     }
 
     fn current(&self, user: &Handle) -> Option<&Membership> {
@@ -237,12 +244,12 @@ mod tests {
     fn only_a_removal_that_names_the_next_key_keeps_the_role() {
         let bob = "bob".parse().unwrap();
         let members = Memberships::default()
-            .after(&membership_event(RosterOp::Add, &bob, RoomRole::Reader, &[1; 32]))
-            .after(&membership_event(RosterOp::Role, &bob, RoomRole::Admin, &[]));
+            .after(&membership_event(RosterOp::Add, &bob, RoomRole::Reader, &[1; 32]), &[0; 32])
+            .after(&membership_event(RosterOp::Role, &bob, RoomRole::Admin, &[]), &[0; 32]);
         let removal = membership_event(RosterOp::Remove, &bob, RoomRole::Unspecified, &[]);
 
-        assert!(members.clone().after(&removal).0.is_empty());
-        let interrupted = members.after(&RosterEvent { returning_key: vec![2; 32].into(), ..removal });
+        assert!(members.clone().after(&removal, &[0; 32]).0.is_empty());
+        let interrupted = members.after(&RosterEvent { returning_key: vec![2; 32].into(), ..removal }, &[0; 32]);
         assert!(interrupted.current(&bob).is_none());
         assert_eq!(interrupted.0["bob"].role, RoomRole::Admin);
     }

@@ -3,6 +3,7 @@
 use futures::{StreamExt, stream};
 use unibus_macros::compiled_once;
 use unibus_proto::v1::StateKind;
+use unibus_proto::v1::journal_gift::{Gift, Schedule};
 use unibus_proto::v1::timetable::Times;
 
 use super::{Entry, RoomState, StateError, When, Write, Written};
@@ -40,18 +41,29 @@ impl RoomState {
     /// error that concerns the whole room.
     #[doc(hidden)]
     pub async fn sign_all_again(&self, schedules: Vec<Entry>, done: &mut Handover) -> Result<(), Error> {
-        let sign = |schedule: Entry| async move { (self.sign_again(&schedule).await, schedule.name) };
+        let sign = |schedule: Entry| async move { (self.sign_again(&schedule).await, schedule) };
         let mut results = stream::iter(schedules).map(sign).buffered(CONCURRENT_PUTS);
-        while let Some((result, name)) = results.next().await {
+        let mut gifts = Vec::new();
+        let mut outcome = Ok(());
+        while let Some((result, Entry { name, revision, user, .. })) = results.next().await {
             match result {
-                Ok(_) => done.schedules.push((self.subject().clone(), name)),
+                Ok(_) => {
+                    gifts.push((user, Gift::Schedule(Schedule { name: name.clone(), revision })));
+                    done.schedules.push((self.subject().clone(), name));
+                }
                 // It has fired or was removed meanwhile.
                 Err(StateError::ConditionFailed { revision: 0, .. }) => {}
-                Err(StateError::Failed(error)) if error.code != ErrorCode::Invalid => return Err(error),
+                Err(StateError::Failed(error)) if error.code != ErrorCode::Invalid => {
+                    outcome = Err(error);
+                    break;
+                }
                 Err(error) => done.left.push((self.subject().clone(), error.into())),
             }
         }
-        Ok(())
+        // The puts that are still in flight may hold the room's keys.
+        drop(results);
+        self.inner.client.journal_gifts(self.subject(), gifts).await;
+        outcome
     }
 
     /// Prepares a write that copies the name, content and due time of `schedule`, which may belong to another room.

@@ -47,7 +47,10 @@ impl Core {
 
             let authorization = match self.authorization(&node).await.inspect_err(|_| self.vitals.suspect_outage()) {
                 Err(error) if error.refuses_credentials_of(self.identity.handle.as_str()) => return Err(error),
-                Err(_) => continue,
+                Err(error) => {
+                    self.hand_in_if_closed(&node.address, &error);
+                    continue;
+                }
                 Ok(authorization) => authorization,
             };
             let generation = authorization.generation;
@@ -57,7 +60,10 @@ impl Core {
                     return Ok(());
                 }
                 Err(error) if error.code == ErrorCode::Unauthenticated => self.forget_token(generation).await,
-                Err(_) => self.vitals.suspect_outage(),
+                Err(error) => {
+                    self.hand_in_if_closed(&node.address, &error);
+                    self.vitals.suspect_outage();
+                }
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::journal_gift::{Gift, History};
 use unibus_proto::v1::{Consumer, Room, RoomMember, RoomRole};
 use unibus_trust::Roster;
 
@@ -103,7 +104,9 @@ impl Keyrings {
             );
             return Err(Error::new(ErrorCode::UserNotFound, message));
         }
-        Box::pin(self.pass_keyrings(subject, None, user)).await
+        let is_complete = Box::pin(self.pass_keyrings(subject, None, user)).await?;
+        self.client.journal_gifts(subject, vec![(user.to_string(), Gift::History(History {}))]).await;
+        Ok(is_complete)
     }
 
     /// Gives the member `to` the encryption keys for a room's key-value state, for its shared history, and for the

@@ -1,0 +1,62 @@
+//! A device's part in restores of the cluster: it keeps the losses of access that it verifies in the journal, repeats its
+//! own once a restore has lost them, and says where a room was cut.
+
+use unibus_host::warning::WarningCode;
+use unibus_proto::id::RoomId;
+use unibus_proto::v1::{Journal, JournalDevices, JournalEvent, RosterEntry, RosterEvent};
+use unibus_trust::{Roster, VerifiedDevices};
+
+use super::verifier::Verifier;
+use crate::journal::RETENTION_MS;
+use crate::rpc::journal::Repeating;
+
+impl Verifier {
+    /// Records the recent ones of a verified roster's removals and demotions, each with its membership.
+    pub(super) async fn journal_seen_losses(&self, roster: &Roster, losses: Vec<(RosterEntry, u64)>) {
+        let learnt_ms = self.client.core.platform.wall_ms();
+        let is_recent = |(entry, _): &(RosterEntry, u64)| {
+            let event = entry.event.as_ref().and_then(|event| event.decode_unverified::<RosterEvent>().ok());
+            event.is_some_and(|event| event.created_ms.saturating_add(RETENTION_MS) >= learnt_ms)
+        };
+        let events = losses.into_iter().filter(is_recent).map(|(entry, membership)| JournalEvent {
+            entry: Some(entry),
+            subject: roster.subject().into(),
+            membership,
+            learnt_ms,
+            is_own: false,
+        });
+        self.client.note_in_journal(Journal { events: events.collect(), ..Journal::default() }).await;
+    }
+
+    /// Returns a verified device list as the journal keeps it. A first list is left out, because its device publishes it
+    /// again by signing in.
+    pub(super) fn list_for_journal(&self, devices: &VerifiedDevices) -> Option<JournalDevices> {
+        (devices.version > 1).then(|| JournalDevices {
+            user: devices.user.to_string(),
+            list: Some(devices.signed.clone()),
+            learnt_ms: self.client.core.platform.wall_ms(),
+        })
+    }
+
+    /// [Repeats this user's own losses](crate::Client::repeat_own_losses) in the background, if that is due.
+    pub(crate) fn spawn_repeat_of_own_losses(&self) {
+        if !self.client.may_have_lost_changes() || self.client.core.shared::<Repeating>().0.try_lock().is_err() {
+            return;
+        }
+        let client = self.pinning_client();
+        // After an outage, the next roster that the device reads starts another attempt.
+        self.client.core.platform.spawn(Box::pin(async move { drop(client.repeat_own_losses().await) }));
+    }
+
+    /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost sequence. `history` is the
+    /// cluster's history from when this device last used the room.
+    pub(super) async fn report_cut(&self, room_id: RoomId, roster: &Roster, history: u64) {
+        // The room may have been removed, and the news is no reason to fail the call that has found it.
+        let Ok(Some(sequence)) = self.client.find_cut(room_id, history).await else { return };
+        self.client.core.warn(WarningCode::HistoryCut.with(format!(
+            "{}: the cluster was restored since this device last used the room; any entries that the room had from \
+             sequence {sequence} on are lost",
+            roster.subject()
+        )));
+    }
+}
