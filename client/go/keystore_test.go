@@ -95,7 +95,7 @@ func TestTheNextRoomOfAFreedSubjectNeedsAccepting(t *testing.T) {
 	ok(running.Room(s.ctx, subject))
 	s.withKeyStore()
 	s.alice.ctl("pub", subject, "pinned")
-	user{}.ctlExiting(3, "user", "revoke", leaver.name, "--yes")
+	user{}.ctl("user", "revoke", leaver.name, "--yes")
 	user{}.ctl("room", "remove", subject, "--force", "--yes")
 	s.room = ok(s.bob.connect(t).EnsureRoom(s.ctx, subject))
 	done(s.room.AddMember(s.ctx, s.alice.name, RoleMember))
@@ -175,5 +175,5 @@ func TestOnlyTheKeyThatUnibusctlWasGivenIsAdded(t *testing.T) {
 	done(room.AddMember(s.ctx, added, RoleMember))
 	same(t, "signed key", signed.HashOf(ok(room.listMembers(s.ctx))[0].KeyFingerprint), genuine)
 	s.replay(s.devicesOf(s.eve))
-	fails(t, room.AddMember(s.ctx, invited, RoleMember), ErrForbidden, "has not accepted the invitation")
+	fails(t, room.AddMember(s.ctx, invited, RoleMember), ErrForbidden, "is not certified")
 }

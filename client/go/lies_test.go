@@ -357,7 +357,7 @@ func TestARevokedDeviceGetsNoKey(t *testing.T) {
 	message := s.said(s.alice, s.room, "to the laptop too")
 	known := s.keyringOf(message).Keyring
 	epoch := sealOf(message).Epoch
-	s.bob.ctlExiting(3, "device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
+	s.bob.ctl("device", "revoke", hex.EncodeToString(laptop.DeviceId), "--yes")
 
 	// The node hides the epoch that the revocation began. Its state machine is honest, so only the requests tell.
 	tell(&s.liar, func(answer *v1.GetAudienceResponse) { answer.Epoch = epoch })

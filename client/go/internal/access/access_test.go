@@ -211,3 +211,21 @@ func FuzzDecode(f *testing.F) {
 		}
 	})
 }
+
+func TestPinsMergeInAnyOrder(t *testing.T) {
+	pin := func(height, history, learntMs, departedMs uint64) Pin {
+		return Pin{KnownHead: KnownHead{Head{Height: height}, learntMs, history}, DepartedMs: departedMs}
+	}
+	for name, c := range map[string]struct {
+		one, other Pin
+		height     uint64
+	}{
+		"a node's history outranks no head": {pin(5, 99, 1, 0), pin(9, 0, 2, 0), 9},
+		"an abandoned head never returns":   {pin(5, 1, 20, 20), pin(9, 0, 12, 0), 5},
+		"a head from after the departure":   {pin(5, 1, 20, 20), pin(9, 1, 21, 0), 9},
+	} {
+		if merged := c.one.Merged(c.other); merged.Height != c.height || !merged.Equals(c.other.Merged(c.one)) {
+			t.Errorf("%s: found %+v, expected the height %d", name, merged, c.height)
+		}
+	}
+}

@@ -21,13 +21,13 @@ type Pin struct {
 }
 
 // Merged returns the later of two pins of a device. A head that was learnt before a departure may belong to the abandoned
-// branch, so it loses however high it is.
+// branch, so it loses however high it is. Otherwise the height decides, because nodes do not sign their history.
 func (p Pin) Merged(other Pin) Pin {
 	if other.DepartedMs > p.DepartedMs {
 		p, other = other, p
 	}
 	isAbandoned := other.DepartedMs < p.DepartedMs && other.LearntMs <= p.DepartedMs
-	if !isAbandoned && cmp.Or(cmp.Compare(other.History, p.History), cmp.Compare(other.Height, p.Height)) > 0 {
+	if !isAbandoned && cmp.Or(cmp.Compare(other.Height, p.Height), cmp.Compare(other.History, p.History)) > 0 {
 		p.KnownHead = other.KnownHead
 	}
 	return p

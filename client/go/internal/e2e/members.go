@@ -60,9 +60,9 @@ func (k *Keys) SpareAdmin(ctx context.Context, subject string) (*v1.RosterEvent,
 
 func (k *Keys) ownKey() hash { return signed.HashOf(k.identity.Device.UserKeyFingerprint) }
 
-// Fingerprint returns the key with which to add a user to a room. The key was compared, is certified, or has accepted
-// this device's invitation. A cluster without a root has only plaintext rooms to change. The nodes' word counts there,
-// unless the device has a reason to doubt it.
+// Fingerprint returns the key with which to add a user to a room. The key was compared, or is certified. A cluster
+// without a root has only plaintext rooms to change. The nodes' word counts there, unless the device has a reason to
+// doubt it.
 func (k *Keys) Fingerprint(ctx context.Context, user string) (hash, error) {
 	pin, err := k.loadUser(user)
 	switch err = cmp.Or(err, k.exchangeEnds()); {
@@ -83,27 +83,7 @@ func (k *Keys) Fingerprint(ctx context.Context, user string) (hash, error) {
 	if root, err := k.FindRoot(ctx); err != nil || root == nil && !isDoubted {
 		return key, err
 	}
-	err = k.checkCertified(ctx, user, key, pin)
-	if errors.Is(err, ErrNotCertified) && pin.invitationKey != nil {
-		return k.invitedKey(ctx, user, pin)
-	}
-	return key, err
-}
-
-// invitedKey returns the key that has accepted the invitation which unibusctl has made on this device.
-func (k *Keys) invitedKey(ctx context.Context, user string, pin loadedPin) (hash, error) {
-	answer, err := v1.NewInvitationServiceClient(k.conn).GetInvitation(ctx, &v1.GetInvitationRequest{User: user})
-	if err != nil {
-		return hash{}, err
-	}
-	invitation := signed.Sum(pin.invitationKey[:])
-	key, err := k.cluster.AcceptedKey(answer.Invitation.GetAcceptance(), user, invitation)
-	if err != nil {
-		const problem = "%s " + fault.PhraseInvitationPending + " that this device made, so nothing was signed"
-		remedy := "if they have become a user in another way, " + verifyRemedy(user)
-		return hash{}, fault.Advise(fault.New(fault.Forbidden, problem, user), remedy)
-	}
-	return key, nil
+	return key, k.checkCertified(ctx, user, key, pin)
 }
 
 // checkCertified refuses a key that is not certified for a user, or that may be older than a known one.

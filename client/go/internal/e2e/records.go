@@ -270,8 +270,6 @@ type userRecords struct {
 	// unproven is a key that a release up to 0.4.0 has taken in place of a known one, without a root to check the change.
 	unproven [32]byte
 	replaced replacedKey
-	// invitationKey belongs to the invitation that the device has made for the user, and is nil without one.
-	invitationKey *[32]byte
 }
 
 func getUser(r *pinfile.Records, user string) userRecords {
@@ -281,7 +279,6 @@ func getUser(r *pinfile.Records, user string) userRecords {
 	}
 	r.Get("unproven/"+user, &found.unproven)
 	r.Get("replaced/"+user, &found.replaced)
-	r.Get("invited/"+user, &found.invitationKey)
 	return found
 }
 

@@ -28,13 +28,12 @@ func Has(e *Error, cause Cause) bool { return e.named == cause }
 
 // The phrases of the causes that this SDK writes or reads, under the names of proto/src/reason.rs.
 const (
-	PhraseSourceConsumed    = "; the source is consumed, so repeating the call with it would store a truncated file"
-	PhraseMessageLost       = ", so that sequence may name another message now"
-	PhraseNodeLies          = "a node lies"
-	PhraseInvitationPending = "has not accepted the invitation"
-	PhraseWasEncrypted      = "this device knew the subject as encrypted"
-	PhraseNotCertified      = "lacks a certificate"
-	PhrasePartsLost         = "the room no longer has all its parts"
+	PhraseSourceConsumed = "; the source is consumed, so repeating the call with it would store a truncated file"
+	PhraseMessageLost    = ", so that sequence may name another message now"
+	PhraseNodeLies       = "a node lies"
+	PhraseWasEncrypted   = "this device knew the subject as encrypted"
+	PhraseNotCertified   = "lacks a certificate"
+	PhrasePartsLost      = "the room no longer has all its parts"
 )
 
 // quoted matches a user's input in a node's message.
