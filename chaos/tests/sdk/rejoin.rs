@@ -11,7 +11,7 @@ use unibus_raft_store::env::{sleep, timeout};
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{Cluster, give, take};
+use crate::cluster::Cluster;
 use crate::founding::{ADDRESS, add_user, found, program};
 use crate::serve;
 use crate::simulation::simulate;
@@ -53,6 +53,16 @@ impl Site {
 
     async fn remove_bob(&self) {
         self.alice.remove_member(ROOM, "bob").await.unwrap();
+    }
+
+    async fn grant_bob(&self) {
+        let bob = "bob".parse().unwrap();
+        self.alice.client().add_grant(&bob, &"site.>".parse().unwrap(), &[Right::Subscribe]).await.unwrap();
+    }
+
+    async fn remove_grant_of_bob(&self) {
+        let bob = "bob".parse().unwrap();
+        self.alice.client().remove_grant(&bob, &"site.>".parse().unwrap(), &[Right::Subscribe]).await.unwrap();
     }
 
     /// Ends all streams. A subscription reconnects only when it is read again.
@@ -133,7 +143,7 @@ fn a_removed_member_reads_on_through_a_grant() {
     simulate(async {
         let site = Site::start(false).await;
         site.add_bob().await;
-        give(&site.cluster, "bob", "site.>", &[Right::Subscribe]).await;
+        site.grant_bob().await;
         let subscriptions = [site.bob.subscribe("site.>").await.unwrap(), site.bob.subscribe(ROOM).await.unwrap()];
 
         site.remove_bob().await;
@@ -150,16 +160,16 @@ fn a_grant_replays_no_history_and_may_return_after_a_deletion() {
     simulate(async {
         let mut site = Site::start(false).await;
         let mut messages = site.bob.subscribe("site.>").await.unwrap();
-        give(&site.cluster, "bob", "site.>", &[Right::Subscribe]).await;
+        site.grant_bob().await;
         site.publish("first").await;
         assert_eq!(bodies(&mut messages).await, ["first"]);
 
-        take(&site.cluster, "bob", "site.>", &[Right::Subscribe]).await;
+        site.remove_grant_of_bob().await;
         let last = site.publish("absent").await;
         assert_eq!(bodies(&mut messages).await, [""; 0]);
         site.restart().await;
         site.alice.client().purge_room(subject(), PurgeBefore::Sequence(Sequence(last.0 + 1))).await.unwrap();
-        give(&site.cluster, "bob", "site.>", &[Right::Subscribe]).await;
+        site.grant_bob().await;
         site.publish("second").await;
 
         assert_eq!(bodies(&mut messages).await, ["second"]);
