@@ -54,6 +54,18 @@ pub fn on_warning(client: &Client, listener: impl Fn(Warning) + Send + 'static) 
     client.core.shared::<Warnings>().listen(listener);
 }
 
+/// Makes `client` keep its journal in the directory of key stores `dir`, whatever key store it has. Call it before the
+/// client's first call.
+pub fn keep_journal_in(client: &Client, dir: std::path::PathBuf) {
+    client.core.journal.lock().fix(dir);
+}
+
+/// Makes `to` use the journal of `from`, as two programs of one machine do, even if that journal is in memory.
+pub fn share_journal(from: &Client, to: &Client) {
+    let choice = from.core.journal.lock().clone();
+    *to.core.journal.lock() = choice;
+}
+
 /// Lets `client` sign in to a cluster whose upgrade from the last release is not finished. The caller must only watch
 /// and operate the nodes, because those of the last release would ignore the newer fields of other calls.
 pub fn accept_unfinished_upgrade(client: &Client) {

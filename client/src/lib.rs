@@ -92,8 +92,11 @@ mod error;
 mod files;
 #[doc(hidden)]
 pub mod internal;
+mod journal;
 mod key_store;
 mod message;
+#[doc(hidden)]
+pub mod opening;
 mod publish;
 mod read;
 mod request;
@@ -106,7 +109,8 @@ mod trust;
 mod work;
 
 pub use admin::backup::Backup;
-pub use admin::ending::{EndPlan, Ending};
+pub use admin::unsigned::UnsignedUser;
+pub use admin::users::Rekeyed;
 pub use bus::Unibus;
 pub use bus::health::Stats;
 pub use credentials::keeper::{EndedDevices, Keeper, is_keeper, keeper_identity};
@@ -138,8 +142,9 @@ pub use request::serve::{Request, Service};
 pub use rooms::AddedMember;
 pub use rooms::aftermath::EndReport;
 pub use rooms::key_uses::{KeyUse, KeyUses, Use};
-pub use rpc::certificates::RoomCreation;
 pub use rpc::client::Client;
+pub use rpc::creation::RoomCreation;
+pub use rpc::devices::Ending;
 pub use rpc::rooms::{CreatedRoom, PurgeBefore, RoomKey, RoomSettings};
 pub use rpc::succession::Handover;
 pub use rpc::verdict::CheckedAcks;

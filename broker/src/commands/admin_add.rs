@@ -59,7 +59,9 @@ pub async fn run(args: &AdminAdd) -> Result<(), String> {
     println!("{} {what}, key {}", card.handle, card.fingerprint());
     let has_root = find_root(&socket).await?.is_some();
     if is_closed(&socket).await? {
-        eprintln!("the cluster is closed after a restore or a recovery; first open it with `unibusctl trust open`");
+        eprintln!(
+            "the cluster was restored or recovered, and is still closed; first open it with `unibusctl trust open`"
+        );
     }
     eprintln!("{}", describe_next_steps(&card, &args.config, &file, has_root));
     Ok(())

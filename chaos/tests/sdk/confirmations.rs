@@ -52,7 +52,7 @@ fn a_repeated_loss_of_access_still_names_the_silent_node() {
             let ended = bob.client().end_device(phone.device_id(), DeviceEnd::Revoked).await.unwrap();
             assert_names_n3(&ended.missing, "a device");
             assert_names_n3(&keeper.revoke().await.unwrap().missing, "a service's secrets");
-            assert_names_n3(&admin.rekey_user(&new_key, |_| true).await.unwrap().missing, "a user's key");
+            assert_names_n3(&admin.rekey_user(&new_key).await.unwrap().missing, "a user's key");
         }
     });
 }

@@ -9,15 +9,13 @@ use unibus_host::files::InvitationToken;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{
-    ListInvitationsRequest, ReinstateUserRequest, RevokeUserRequest, Room, RoomPolicy, RoomRole, UserRole,
-};
+use unibus_proto::v1::{ListInvitationsRequest, Room, RoomPolicy, RoomRole, UserRole};
 use unibus_raft_store::env::sleep;
 use unibus_sim::platform::SimPlatform;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{CLUSTER, Cluster, eventually, id_of, identity, shard_of, unique};
+use crate::cluster::{CLUSTER, Cluster, eventually, id_of, identity, shard_of};
 use crate::founding::{ADDRESS, add_user, found, program, rooted};
 use crate::serve;
 use crate::simulation::simulate;
@@ -111,12 +109,11 @@ fn an_expired_invitation_loses_its_wraps_and_stays_listed() {
 fn an_invitation_stays_void_when_its_author_returns() {
     simulate(async {
         let site = Box::pin(Site::start()).await;
-        let service = site.cluster.service(1);
+        let ann = program(&site.platform, rooted("ann"));
+        let alice = &site.alice.identity().handle;
 
-        let revoke = RevokeUserRequest { request_id: unique(16), handle: "alice".into() };
-        service.revoke_user(&Caller::Local, revoke).await.unwrap();
-        let reinstate = ReinstateUserRequest { request_id: unique(16), handle: "alice".into() };
-        service.reinstate_user(&Caller::Local, reinstate).await.unwrap();
+        ann.client().revoke_user(alice).await.unwrap();
+        ann.client().reinstate_user(alice).await.unwrap();
 
         assert_eq!(site.listed().await, 0);
         let refusal = program(&site.platform, identity("erin")).client().accept_invitation(&token()).await.unwrap_err();

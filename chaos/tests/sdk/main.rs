@@ -2,6 +2,7 @@
 //!
 //! `SEED=7 cargo test --workspace --test service-sdk` runs them with another order of tasks and other delays.
 
+mod access;
 #[allow(dead_code, reason = "these tests use a part of it")]
 #[path = "../../service-tests/cluster.rs"]
 mod cluster;
@@ -11,6 +12,8 @@ mod founding;
 mod healing;
 mod id_window;
 mod invitations;
+mod migration;
+mod opening;
 mod rejoin;
 mod root;
 mod signed_times;

@@ -6,9 +6,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use unibus_broker_core::service::Caller;
-use unibus_client::{EndReport, Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
-use unibus_host::files::{Identity, PublicCard, Root};
-use unibus_proto::principal::Principal;
+use unibus_client::{Error, ErrorCode, Reason, RoomSettings, Start, Unibus};
+use unibus_host::files::{Identity, Root};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{self, DeviceKind, Right, RoomPolicy, RoomRole, UserRole};
@@ -18,28 +17,28 @@ use unibus_sim::root;
 use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::Listeners;
 
-use crate::cluster::{self, CLUSTER, Cluster, User, fingerprint, identity, unique};
+use crate::cluster::{self, Cluster, User, identity};
 use crate::founding::{ADDRESS, add_user, found, program, recovery, rooted};
 use crate::serve;
-use crate::simulation::{now_ms, simulate};
+use crate::simulation::simulate;
 
-const ENCRYPTED: RoomPolicy =
+pub const ENCRYPTED: RoomPolicy =
     RoomPolicy { encrypt: true, persist: true, sign: false, share_history: false, retention: None };
-const PLAINTEXT: RoomPolicy = RoomPolicy { encrypt: false, ..ENCRYPTED };
+pub const PLAINTEXT: RoomPolicy = RoomPolicy { encrypt: false, ..ENCRYPTED };
 const SIGNED: RoomPolicy = RoomPolicy { sign: true, ..PLAINTEXT };
 
-type Bus = Unibus;
+pub type Bus = Unibus;
 
 /// A cluster with a root and a spare admin. Its users are services, unless a test says otherwise.
-struct Team {
-    cluster: Cluster,
+pub struct Team {
+    pub cluster: Cluster,
     listeners: Listeners,
-    liar: Liar,
-    admin: Bus,
+    pub liar: Liar,
+    pub admin: Bus,
 }
 
 impl Team {
-    async fn start() -> Self {
+    pub async fn start() -> Self {
         let cluster = Cluster::start(1).await;
         let listeners = Listeners::default();
         let liar = Liar::new(serve(&cluster.hosts, &cluster.nodes[0], ADDRESS, &listeners));
@@ -47,19 +46,24 @@ impl Team {
         Self { cluster, listeners, liar, admin }
     }
 
-    fn program(&self, identity: Identity) -> Bus {
+    pub fn program(&self, identity: Identity) -> Bus {
         program(&self.liar.platform(), identity)
     }
 
-    async fn user(&self, name: &str) -> Bus {
+    pub async fn user(&self, name: &str) -> Bus {
         self.program(add_user(&self.admin, name, UserRole::Member).await)
     }
 
-    /// Makes a change whose certificate never reaches the node, as if the program had ended between the two.
-    async fn without_certificate<T>(&self, change: impl Future<Output = Result<T, Error>>) {
-        self.liar.forge("PutCertificate", &v1::PutCertificateResponse::default());
-        change.await.map(drop).unwrap();
-        self.liar.be_honest();
+    /// Adds an admin through the node's local socket, whom the access log therefore lacks.
+    pub async fn add_unsigned_admin(&self, name: &str) -> Bus {
+        let request = cluster::add_user(&rooted(name), UserRole::Admin);
+        self.cluster.service(1).add_user(&Caller::Local, request).await.unwrap();
+        self.program(rooted(name))
+    }
+
+    pub async fn sign_users(&self) {
+        let admin = self.admin.client();
+        admin.sign_users(&admin.list_unsigned_users().await.unwrap()).await.unwrap();
     }
 
     /// Signs a program's device in at the node, for the calls that the SDK refuses to make.
@@ -67,35 +71,20 @@ impl Team {
         User::sign_in(self.cluster.service(1), bus.identity().clone()).await.unwrap()
     }
 
-    async fn grant(&self, user: &str, right: Right, filter: &str) {
+    pub async fn grant(&self, user: &str, right: Right, filter: &str) {
         self.admin.client().add_grant(&user.parse().unwrap(), &filter.parse().unwrap(), &[right]).await.unwrap();
     }
 }
 
-fn subject(text: &str) -> Subject {
+pub fn subject(text: &str) -> Subject {
     text.parse().unwrap()
 }
 
 /// Another identity of the same user.
-fn new_key(name: &str) -> Identity {
+pub fn new_key(name: &str) -> Identity {
     let mut new = rooted(&format!("{name}-new"));
     new.handle = name.parse().unwrap();
     new
-}
-
-/// Replaces the key of a user, and signs no certificate.
-async fn replace_key(admin: &User, old: &Identity, new: &PublicCard) {
-    let change = v1::KeyChange {
-        user: old.handle.to_string(),
-        previous_key_fingerprint: fingerprint(old),
-        user_key: new.user_key.to_vec().into(),
-        actor_user: admin.identity.handle.to_string(),
-        actor_device: admin.identity.device_id().to_bytes(),
-        created_ms: now_ms(),
-    };
-    let change = Some(v1::Signed::sign(CLUSTER, &change, &[&admin.identity.device_key]));
-    let change = Some(v1::KeyChangeProof { change, actor: Some(admin.identity.actor_proof(CLUSTER)) });
-    admin.service.rekey_user(&admin.caller, v1::RekeyUserRequest { request_id: unique(16), change }).await.unwrap();
 }
 
 /// Creates an encrypted room as a client did while the cluster had no root.
@@ -106,21 +95,21 @@ async fn create_older_room(creator: &User, room: &str) {
     creator.service.create_room(&creator.caller, request).await.unwrap();
 }
 
-async fn room_with(owner: &Bus, room: &str, policy: RoomPolicy, member: &str) {
+pub async fn room_with(owner: &Bus, room: &str, policy: RoomPolicy, member: &str) {
     owner.ensure_room(room, policy).await.unwrap();
     owner.add_member(room, member, RoomRole::Member).await.unwrap().history.unwrap();
 }
 
-async fn publish(bus: &Bus, room: &str) -> Result<(), Error> {
+pub async fn publish(bus: &Bus, room: &str) -> Result<(), Error> {
     bus.publisher(room).await?.send("text").await.map(drop)
 }
 
-async fn members(bus: &Bus, room: &str) -> Vec<String> {
+pub async fn members(bus: &Bus, room: &str) -> Vec<String> {
     bus.members(room).await.unwrap().into_iter().map(|member| member.user).collect()
 }
 
 #[track_caller]
-fn assert_uncertified<T>(result: Result<T, Error>, remedy: &str) {
+pub fn assert_uncertified<T>(result: Result<T, Error>, remedy: &str) {
     let error = result.map(drop).expect_err("a refusal");
     assert!(error.has(Reason::NotCertified) && error.message.contains(remedy), "{error}");
 }
@@ -164,9 +153,10 @@ fn a_program_keeps_the_root_that_it_has_adopted() {
         publish(&service, "vault").await.unwrap();
 
         team.liar.tell("GetCertificates", |answer: &mut v1::GetCertificatesResponse| answer.root = None);
+        team.liar.tell("GetRoomCreation", |answer: &mut v1::GetRoomCreationResponse| answer.creator = None);
 
         assert_eq!(service.client().root().await.unwrap(), Root::of(&recovery()));
-        assert_uncertified(publish(&service, "trap").await, "no root");
+        assert_uncertified(publish(&service, "trap").await, "grant add eve create");
     });
 }
 
@@ -179,8 +169,8 @@ fn a_person_uses_the_room_of_a_certified_creator_and_ensures_only_that_of_an_ent
             ann.kind = DeviceKind::Person;
             let ann = team.program(ann);
             ann.client().who_am_i().await.unwrap();
-            team.admin.client().register_user(&rooted("eve").public_card(), UserRole::Member).await.unwrap();
-            room_with(&team.program(rooted("eve")), "secrets", policy, "ann").await;
+            let eve = team.add_unsigned_admin("eve").await;
+            room_with(&eve, "secrets", policy, "ann").await;
 
             assert_uncertified(publish(&ann, "secrets").await, "unibusctl trust init");
 
@@ -249,7 +239,7 @@ fn guests_and_grant_holders_check_each_room_of_a_subject() {
 }
 
 #[test]
-fn a_fresh_service_refuses_a_false_policy_and_a_borrowed_certificate() {
+fn a_fresh_service_refuses_a_false_policy_and_a_borrowed_creation() {
     simulate(async {
         let team = Team::start().await;
         let eve = team.user("eve").await;
@@ -259,7 +249,7 @@ fn a_fresh_service_refuses_a_false_policy_and_a_borrowed_certificate() {
 
         let first = std::sync::OnceLock::new();
         team.liar.tell("GetRoomCreation", move |answer: &mut v1::GetRoomCreationResponse| {
-            answer.creator = first.get_or_init(|| answer.creator.clone()).clone();
+            *answer = first.get_or_init(|| answer.clone()).clone();
         });
         publish(&service, "vault").await.unwrap();
         assert_eq!(publish(&service, "trap").await.unwrap_err().code, ErrorCode::Corrupt);
@@ -278,7 +268,7 @@ fn an_uncertified_key_gets_nothing_and_gives_nothing() {
         let team = Team::start().await;
         let admin = team.admin.client();
         let bob = identity("bob").public_card();
-        admin.register_user(&bob, UserRole::Admin).await.unwrap();
+        team.add_unsigned_admin("bob").await;
         team.admin.create_room("vault").await.unwrap();
         let raw = admin.as_user(admin.identity().clone());
 
@@ -290,8 +280,8 @@ fn an_uncertified_key_gets_nothing_and_gives_nothing() {
         assert_uncertified(as_bob.add_user(&carol, UserRole::Member).await, "user role bob admin");
         assert_eq!(admin.user(&carol.handle).await.unwrap_err().code, ErrorCode::UserNotFound);
 
-        team.admin.keys().pin_key(&bob).await.unwrap();
-        admin.set_user_role(&bob.handle, UserRole::Admin).await.unwrap();
+        team.sign_users().await;
+        assert_eq!(admin.list_unsigned_users().await.unwrap(), []);
         as_bob.add_user(&carol, UserRole::Member).await.unwrap();
         raw.add_member(subject("vault"), &carol.handle, RoomRole::Member).await.unwrap();
 
@@ -301,64 +291,10 @@ fn an_uncertified_key_gets_nothing_and_gives_nothing() {
 }
 
 #[test]
-fn a_new_key_inherits_the_certified_rights_that_its_user_still_has() {
-    simulate(async {
-        let team = Team::start().await;
-        let admin = team.admin.client();
-        team.user("bob").await;
-        let card = new_key("bob").public_card();
-        let bob = Principal::User(card.handle.clone());
-        team.grant("bob", Right::Create, "kept").await;
-        team.grant("bob", Right::Create, "lost").await;
-        admin.remove_grant(&bob, &"lost".parse().unwrap(), &[Right::Create]).await.unwrap();
-        team.without_certificate(admin.add_grant(&bob, &"claimed".parse().unwrap(), &[Right::Create])).await;
-        team.without_certificate(admin.set_user_role(&card.handle, UserRole::Admin)).await;
-
-        team.without_certificate(admin.rekey_user(&card)).await;
-        admin.rekey_user(&card).await.unwrap();
-
-        let certified = admin.certified(&card.handle, sha256(&card.user_key)).await.unwrap().unwrap();
-        assert_eq!((certified.is_admin, certified.creates), (false, vec!["kept".parse().unwrap()]));
-        assert_eq!(admin.rekey_user(&card).await.unwrap_err().code, ErrorCode::AlreadyExists);
-    });
-}
-
-#[test]
-fn one_call_ends_a_key_once_the_caller_vouches_for_what_depends_on_it() {
-    for is_rekey in [false, true] {
-        simulate(async move {
-            let team = Team::start().await;
-            let admin = team.admin.client();
-            let bob = team.user("bob").await;
-            let handle = &bob.identity().handle;
-            admin.set_user_role(handle, UserRole::Admin).await.unwrap();
-            let carol = identity("carol").public_card();
-            bob.client().add_user(&carol, UserRole::Member).await.unwrap();
-            let end = async |is_genuine: bool| {
-                let vouch = |report: &EndReport| is_genuine && report.plan.certificates[0].user == "carol";
-                match is_rekey {
-                    true => team.admin.rekey_user(&new_key("bob").public_card(), vouch).await,
-                    false => team.admin.revoke_user("bob", vouch).await,
-                }
-            };
-
-            let declined = end(false).await.unwrap_err();
-            assert!(declined.message.contains("nobody has vouched"), "{declined}");
-            assert!(admin.list_unended().await.unwrap().contains(handle));
-
-            assert_eq!(end(true).await.unwrap().plan.ends.len(), 1);
-            assert_eq!(admin.list_unended().await.unwrap(), []);
-            assert!(admin.certified(&carol.handle, sha256(&carol.user_key)).await.unwrap().is_some());
-        });
-    }
-}
-
-#[test]
-fn only_a_certified_admin_replaces_a_known_key_and_nobody_a_compared_one() {
+fn a_new_key_replaces_a_known_one_but_no_compared_one_in_a_trust_file() {
     simulate(async {
         let team = Team::start().await;
         let ann = team.user("ann").await;
-        let eve = team.user("eve").await;
         team.user("bob").await;
         room_with(&ann, "lounge", ENCRYPTED, "bob").await;
         publish(&ann, "lounge").await.unwrap();
@@ -367,23 +303,19 @@ fn only_a_certified_admin_replaces_a_known_key_and_nobody_a_compared_one() {
         let comparing = team.program(ann.identity().clone());
         comparing.keys().pin_key(&old).await.unwrap();
 
-        team.without_certificate(team.admin.client().set_user_role(&eve.identity().handle, UserRole::Admin)).await;
-        replace_key(&team.without_sdk(&eve).await, &identity("bob"), &new).await;
+        team.admin.client().rekey_user(&new).await.unwrap();
         team.program(new_key("bob")).client().who_am_i().await.unwrap();
-        ann.remove_member("lounge", "bob").await.unwrap();
-        let raw = ann.client().as_user(ann.identity().clone());
-        raw.add_known_member(subject("lounge"), &new.handle, RoomRole::Member, sha256(&new.user_key)).await.unwrap();
-        assert_uncertified(publish(&ann, "lounge").await, "replaced by eve");
+        assert!(ann.readmit(&new.handle, sha256(&new.user_key)).await.unwrap().left.is_empty());
 
-        for missing in team.admin.client().list_uncertified().await.unwrap() {
-            team.admin.client().certify(missing).await.unwrap();
-        }
         room_with(&ann, "vault", ENCRYPTED, "bob").await;
         publish(&ann, "lounge").await.unwrap();
         assert_eq!(ann.keys().replaced_keys().await.unwrap(), []);
-
         let exported = comparing.keys().export_trust().await.unwrap();
-        assert_eq!(comparing.keys().fingerprint_of(&old.handle).await.unwrap(), sha256(&old.user_key));
+        assert_eq!(
+            comparing.keys().fingerprint_of(&old.handle).await.unwrap(),
+            sha256(&new.user_key),
+            "the old one has ended"
+        );
         let pinned = team.program(ann.identity().clone()).trusting(exported).keys().known(&old.handle).await.unwrap();
         assert_eq!(pinned.unwrap().fingerprint, sha256(&old.user_key));
     });
@@ -459,7 +391,7 @@ async fn calls_to_publish(team: &Team, identity: Identity, room: &str) -> BTreeM
     counts.filter(|(_, count)| *count > 0).collect()
 }
 
-fn a_root_costs_one_call(users: usize) {
+fn a_root_costs_two_calls(users: usize) {
     simulate(async move {
         let team = Team::start().await;
         let service = team.user("billing").await;
@@ -477,6 +409,9 @@ fn a_root_costs_one_call(users: usize) {
 
         for (room, mut expected) in expected {
             let calls = calls_to_publish(&team, service.identity().clone(), room).await;
+            // A page of the log holds about 10,000 users.
+            assert!(calls["ReadAccess"] <= 1 + users / 10_000, "{calls:?}");
+            expected.insert("ReadAccess".into(), calls["ReadAccess"]);
             assert_eq!(calls, expected);
             assert_eq!(calls.get("GetRoomCreation"), Some(&1));
             assert_eq!([calls.get("GetCertificates"), calls.get("ListKeyEnds")], [None, None]);
@@ -489,12 +424,12 @@ fn a_root_costs_one_call(users: usize) {
 }
 
 #[test]
-fn a_root_costs_the_first_publish_one_call_with_10_users() {
-    a_root_costs_one_call(10);
+fn a_root_costs_the_first_publish_two_calls_with_10_users() {
+    a_root_costs_two_calls(10);
 }
 
 #[test]
 #[ignore = "slow; `.ci/full many-users` runs it"]
-fn a_root_costs_the_first_publish_one_call_with_10_000_users() {
-    a_root_costs_one_call(10_000);
+fn a_root_costs_the_first_publish_two_calls_with_10_000_users() {
+    a_root_costs_two_calls(10_000);
 }

@@ -4,6 +4,7 @@
 
 mod credentials;
 mod exposure;
+mod head;
 mod identity;
 mod invitation;
 mod predecessor;
@@ -21,6 +22,7 @@ use zeroize::Zeroizing;
 use crate::input::text;
 pub use credentials::{CredentialBundle, holds_secret};
 pub use exposure::{Exposure, check_secret, is_own_group, on_exposure, warn_if_exposed};
+pub use head::KnownHead;
 pub use identity::Identity;
 pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;

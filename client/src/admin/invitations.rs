@@ -1,14 +1,19 @@
 //! The calls about invitations. [`Sealer`](crate::e2e::Sealer) makes invitations and joins their rooms, because that
 //! needs verified rosters.
 
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use prost::Message as _;
 use unibus_host::files::InvitationToken;
 use unibus_macros::compiled_once;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::invitation_service_client::InvitationServiceClient;
 use unibus_proto::v1::{self, Acceptance, RoomInvitation, RoomInvitationProof, RosterEvent, RosterOp, Signed};
+use unibus_trust::access::{AccessLog, Head, Sealer, seal};
 
-use crate::rpc::paging::list_all;
+use crate::rpc::access::Plan;
 use crate::rpc::rooms::ROSTER_CONFLICTS_MAX;
 use crate::transport::core::{CallFuture, Rpc};
 use crate::transport::nodes::Target;
@@ -21,12 +26,6 @@ unary!(
     v1::CreateInvitationRequest,
     v1::CreateInvitationResponse
 );
-unary!(
-    read invitations_page,
-    "InvitationService/ListInvitations",
-    v1::ListInvitationsRequest,
-    v1::ListInvitationsResponse
-);
 unary!(read invitation_get, "InvitationService/GetInvitation", v1::GetInvitationRequest, v1::GetInvitationResponse);
 unary!(
     invitation_withdraw,
@@ -35,19 +34,12 @@ unary!(
     v1::WithdrawInvitationResponse
 );
 
+/// The maximum number of attempts to seal an acceptance at the log's head. In each round, one of the people who join at
+/// the same moment succeeds.
+const ACCEPT_ATTEMPTS_MAX: u32 = 200;
+
 #[compiled_once]
 impl Client {
-    /// Returns all invitations as the nodes report them, ordered by the invited user's handle. Needs the cluster's
-    /// admin role.
-    pub async fn list_invitations(&self) -> Result<Vec<v1::StoredInvitation>, Error> {
-        list_all(|page_token| async move {
-            let request = v1::ListInvitationsRequest { page_token };
-            let page = self.core.invitations_page(&self.core.target(Target::Any), request).await?;
-            Ok((page.invitations, page.next_page_token))
-        })
-        .await
-    }
-
     /// Accepts an invitation, which registers this client's identity as the invited user. It must be the identity's
     /// first call. It can be repeated only with the same identity, so save the identity first. Afterwards, call
     /// [`Sealer::join_rooms`](crate::e2e::Sealer::join_rooms).
@@ -57,21 +49,47 @@ impl Client {
             let message = format!("accept an invitation: expected an identity of {} with its user key", token.user);
             Error::new(ErrorCode::Invalid, message)
         })?;
-        let acceptance =
-            Acceptance { user: token.user.to_string(), user_key: identity.user_key.as_bytes().to_vec().into() };
+        let user_key = bytes::Bytes::copy_from_slice(identity.user_key.as_bytes());
+        let acceptance = Acceptance { user: token.user.to_string(), user_key: user_key.clone() };
         let acceptance = Signed::sign(token.cluster, &acceptance, &[&token.key, user_signer]);
-        let attempt = |rpc: Rpc| -> CallFuture<_> {
-            let request = v1::AcceptInvitationRequest { acceptance: Some(acceptance.clone()) };
-            Box::pin(async move { InvitationServiceClient::new(rpc.channel).accept_invitation(request).await })
-        };
-        self.core.call_anonymously(&self.core.target(Target::Any), attempt).await.map(drop)
+        let accept = v1::AccessAccept { user: token.user.to_string(), user_key };
+
+        // The invitee cannot read the log yet, and learns its head from the answer to the first attempt.
+        let mut head = Head::default();
+        for _ in 0..ACCEPT_ATTEMPTS_MAX {
+            let sealer = Sealer::Invitee { invitation_key: &token.key, user_key: user_signer };
+            let changes = vec![accept.clone().into()];
+            let record = seal(token.cluster, head, token.user.as_str(), self.core.cluster_ms(), changes, sealer);
+            let request = v1::AcceptInvitationRequest {
+                acceptance: Some(acceptance.clone()),
+                record: record.encode_to_vec().into(),
+            };
+            let attempt = |rpc: Rpc| -> CallFuture<_> {
+                let request = request.clone();
+                Box::pin(async move { InvitationServiceClient::new(rpc.channel).accept_invitation(request).await })
+            };
+            let answer = self.core.call_anonymously(&self.core.target(Target::Any), attempt).await?;
+            let Some(current) = answer.retry_after else { return Ok(()) };
+            head = Head::parse(&current).map_err(|why| Error::new(ErrorCode::VersionSkew, why.message))?;
+        }
+        let message = "accept an invitation: other changes of access came first at every attempt; try again";
+        Err(Error::new(ErrorCode::Overloaded, message))
     }
 
-    pub(crate) async fn create_invitation(&self, invitation: Signed) -> Result<(), Error> {
-        let actor = Some(self.identity().actor_proof(self.cluster_id()));
-        let request =
-            v1::CreateInvitationRequest { request_id: self.request_id(), invitation: Some(invitation), actor };
-        self.core.invitation_create(&self.core.target(Target::Any), request).await.map(drop)
+    /// Stores a signed invitation together with the entry of the access log that opens it.
+    pub(crate) async fn create_invitation(&self, invitation: Signed, change: v1::AccessInvite) -> Result<(), Error> {
+        let store = |record: v1::AccessRecord| -> BoxFuture<'_, _> {
+            let request = v1::CreateInvitationRequest {
+                request_id: self.request_id(),
+                invitation: Some(invitation.clone()),
+                actor: Some(self.identity().actor_proof(self.cluster_id())),
+                record: record.encode_to_vec().into(),
+            };
+            Box::pin(
+                async move { self.core.invitation_create(&self.core.target(Target::Any), request).await.map(drop) },
+            )
+        };
+        self.append_through(&format!("invite {}", change.user), change.clone().into(), &store).await
     }
 
     pub(crate) async fn fetch_invitation(&self, user: &Handle) -> Result<v1::GetInvitationResponse, Error> {
@@ -80,8 +98,28 @@ impl Client {
     }
 
     pub(crate) async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
-        let request = v1::WithdrawInvitationRequest { request_id: self.request_id(), user: user.to_string() };
-        self.core.invitation_withdraw(&self.core.target(Target::Any), request).await.map(drop)
+        let Some(signer) = self.client_for_loss().await? else {
+            let request = v1::WithdrawInvitationRequest { request_id: self.request_id(), user: user.to_string() };
+            return self.core.invitation_withdraw(&self.core.target(Target::Any), request).await.map(drop);
+        };
+        let step = &format!("withdraw the invitation of {user}");
+        let plan = |log: Arc<AccessLog>| -> BoxFuture<'_, _> {
+            Box::pin(async move {
+                self.check_admin_in(step, &log)?;
+                if log.invitation(user.as_str()).is_some() {
+                    return Ok(Plan::Changes(vec![v1::AccessWithdraw { user: user.to_string() }.into()]));
+                }
+                let (code, why) = match log.user(user.as_str()) {
+                    Some(_) => (
+                        ErrorCode::AlreadyExists,
+                        format!("{user} is a user already; run: unibusctl user revoke {user}"),
+                    ),
+                    None => (ErrorCode::UserNotFound, "no invitation is open for that name".into()),
+                };
+                Err(Error::new(code, format!("{step}: {why}")))
+            })
+        };
+        signer.change_access(step, &plan).await.map(drop)
     }
 
     /// Adds this user to the room of an invitation, unless the user is a member already.

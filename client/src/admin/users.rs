@@ -1,52 +1,93 @@
-//! The cluster's users. Changing them needs the cluster's admin role.
+//! Changes the cluster's users. Each change is one signed entry of the access log, and needs the cluster's admin role.
 //!
-//! A client signs certificates for the keys and rights that it gives to users. If it cannot sign them, it fails before
-//! changing anything. A loss of access never waits for a certificate, so that any admin can stop a stolen key.
+//! A cluster whose log has not begun takes losses of access unsigned, so that any admin can stop a stolen key.
 
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
 use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
-use unibus_proto::ended::{End, KeyId};
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::Handle;
-use unibus_proto::limits::PAGE_MAX;
+use unibus_proto::reason::phrase::NOT_CERTIFIED;
+use unibus_proto::row::LoggedUser;
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{self, Signed, UserCertificate, UserRole, UserStatus};
-use unibus_trust::{Certified, verify_key_change};
+use unibus_proto::v1::{self, AccessChange, UserRole, UserStatus};
+use unibus_trust::access::{AccessLog, Effect};
 
-use super::certify::unsigned_certificate;
-use super::ending::{certificate_of, common_rights};
-use crate::rpc::paging::list_all;
+use crate::rpc::access::{Plan, keeping_rooms, user_change};
 use crate::transport::nodes::Target;
 use crate::transport::unary::unary;
-use crate::{Client, Error, ErrorCode};
+use crate::{Client, Error, ErrorCode, Reason};
 
 unary!(user_add, "UserService/AddUser", v1::AddUserRequest, v1::AddUserResponse);
-unary!(read user_get, "UserService/GetUser", v1::GetUserRequest, v1::GetUserResponse);
-unary!(read users_page, "UserService/ListUsers", v1::ListUsersRequest, v1::ListUsersResponse);
 unary!(user_set_role, "UserService/SetUserRole", v1::SetUserRoleRequest, v1::SetUserRoleResponse);
 unary!(user_revoke, "UserService/RevokeUser", v1::RevokeUserRequest, v1::RevokeUserResponse);
-unary!(user_rekey, "UserService/RekeyUser", v1::RekeyUserRequest, v1::RekeyUserResponse);
 unary!(user_reinstate, "UserService/ReinstateUser", v1::ReinstateUserRequest, v1::ReinstateUserResponse);
+
+/// The result of replacing a user's key.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Rekeyed {
+    /// The user, with the new key.
+    pub user: v1::User,
+    /// The nodes, shards and rooms that have not applied the change yet.
+    pub missing: Vec<String>,
+}
+
+/// A change of an existing user.
+#[derive(Clone, Copy)]
+enum Edit<'a> {
+    Role(UserRole),
+    Revoke,
+    Reinstate,
+    Rekey(&'a PublicCard),
+}
+
+/// Returns a user's state according to the nodes.
+pub(super) fn state_in_rows(row: &v1::User) -> LoggedUser {
+    LoggedUser {
+        user_key: row.user_key.clone(),
+        is_admin: row.role() == UserRole::Admin,
+        is_revoked: row.status() == UserStatus::Revoked,
+    }
+}
 
 #[compiled_once]
 impl Client {
-    /// Adds a user from their public card, which holds the handle and the public user key. If the user exists, returns
-    /// their current state.
+    /// Adds a user from their public card, which holds the handle and the public user key. If the user exists with that
+    /// key, returns their current state.
     pub async fn add_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
-        self.check_can_certify(&format!("add user {}", card.handle)).await?;
-        let added = self.register_user(card, role).await?;
-        let user = added.user.clone().unwrap_or_default();
-        if user.status() != UserStatus::Revoked {
-            let is_admin = role == UserRole::Admin && user.role() == UserRole::Admin;
-            self.certify_change(UserCertificate {
-                is_admin,
-                ..unsigned_certificate(&card.handle, sha256(&card.user_key))
+        let name = card.handle.as_str();
+        let step = &format!("add user {name}");
+        self.check_can_certify(step).await?;
+        let existing = &self.find_user(&card.handle).await?;
+        let plan = |log: Arc<AccessLog>| -> BoxFuture<'_, _> {
+            Box::pin(async move {
+                let logged = log.user(name);
+                let mut keys = logged.map(|it| &it.user_key).into_iter().chain(existing.iter().map(|it| &it.user_key));
+                if keys.any(|key| *key != card.user_key[..]) {
+                    let message = format!(
+                        "{step}: the user exists with another key; choose another name, or replace the key with: \
+                         unibusctl user rekey {name}"
+                    );
+                    return Err(Error::new(ErrorCode::AlreadyExists, message));
+                }
+                let is_admin = role == UserRole::Admin;
+                let state = match (logged, existing.as_ref().map(state_in_rows)) {
+                    (Some(_), _) => return Ok(Plan::Nothing),
+                    (None, Some(row)) => LoggedUser { is_admin: row.is_admin && is_admin, ..row },
+                    (None, None) => LoggedUser { user_key: card.user_key.to_vec().into(), is_admin, is_revoked: false },
+                };
+                Ok(Plan::Changes(vec![user_change(name, &state, Vec::new())]))
             })
-            .await?;
-        }
-        Ok(added)
+        };
+        self.change_access(step, &plan).await?;
+        let user = self.user(&card.handle).await.map_err(Error::after_partial_effect)?;
+        Ok(v1::AddUserResponse { user: Some(user), created: existing.is_none(), ..Default::default() })
     }
 
-    /// Adds a user on the nodes, without signing a certificate for the user's key.
+    /// Adds a user to a cluster whose access log has not begun. Nothing is signed.
     #[doc(hidden)]
     pub async fn register_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
         let request = v1::AddUserRequest {
@@ -59,142 +100,204 @@ impl Client {
         self.core.user_add(&self.core.target(Target::Any), request).await
     }
 
-    /// Looks up a user by handle.
-    pub async fn user(&self, handle: &Handle) -> Result<v1::User, Error> {
-        let request = v1::GetUserRequest { handle: handle.as_str().into() };
-        Ok(self.core.user_get(&self.core.target(Target::Any), request).await?.user.unwrap_or_default())
-    }
-
-    /// Returns all users, ordered by handle.
-    pub async fn list_users(&self) -> Result<Vec<v1::User>, Error> {
-        list_all(|token| async move { self.list_users_page(PAGE_MAX, &token).await }).await
-    }
-
-    /// Returns one page of users, ordered by handle, and the token of the next page. Pass an empty token for the first
-    /// page. The returned token is empty after the last page.
-    #[doc(hidden)]
-    pub async fn list_users_page(&self, page_size: u32, page_token: &str) -> Result<(Vec<v1::User>, String), Error> {
-        let request = v1::ListUsersRequest { page_size, page_token: page_token.into() };
-        let page = self.core.users_page(&self.core.target(Target::Any), request).await?;
-        Ok((page.users, page.next_page_token))
-    }
-
     /// Changes a user's role in the cluster. The response lists the nodes, shards and rooms that have not applied the
     /// change yet.
     pub async fn set_user_role(&self, handle: &Handle, role: UserRole) -> Result<v1::SetUserRoleResponse, Error> {
-        let certificate = match role {
+        let step = format!("change the role of {handle}");
+        let signer = match role {
+            UserRole::Unspecified => return Err(Error::new(ErrorCode::Invalid, format!("{step}: no role is given"))),
             UserRole::Admin => {
-                Some(Box::pin(self.prepare_certificate(&format!("make {handle} an admin"), handle)).await?)
+                let step = format!("make {handle} an admin");
+                self.check_can_certify(&step).await?;
+                self.check_key_is_trusted(&step, handle).await?;
+                Some(self.clone())
             }
-            _ => None,
+            _ => self.client_for_loss().await?,
         };
-        let request =
-            v1::SetUserRoleRequest { request_id: self.request_id(), handle: handle.to_string(), role: role.into() };
-        let changed = self.core.user_set_role(&self.core.target(Target::Any), request).await?;
-        if let Some(certificate) = certificate {
-            self.certify_change(UserCertificate { is_admin: true, ..certificate }).await?;
-        }
-        Ok(changed)
+        let Some(signer) = signer else {
+            let request =
+                v1::SetUserRoleRequest { request_id: self.request_id(), handle: handle.to_string(), role: role.into() };
+            return self.core.user_set_role(&self.core.target(Target::Any), request).await;
+        };
+        let (user, missing) = signer.edit_user(&step, handle, Edit::Role(role)).await?;
+        Ok(v1::SetUserRoleResponse { user: Some(user), missing })
     }
 
-    /// Ends a user's access, including open streams. The response lists the nodes, shards and rooms that have not
-    /// applied the change yet.
+    /// Ends a user's access, including open streams. The user's existing rooms stay valid. The response lists the nodes,
+    /// shards and rooms that have not applied the change yet.
     ///
-    /// Only the nodes enforce this. [`Unibus::revoke_user`](crate::Unibus::revoke_user) also signs the key's end.
+    /// [`Unibus::revoke_user`](crate::Unibus::revoke_user) also lists what the user has signed.
     pub async fn revoke_user(&self, handle: &Handle) -> Result<v1::RevokeUserResponse, Error> {
-        let request = v1::RevokeUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
-        self.core.user_revoke(&self.core.target(Target::Any), request).await
+        let Some(signer) = self.client_for_loss().await? else {
+            let request = v1::RevokeUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
+            return self.core.user_revoke(&self.core.target(Target::Any), request).await;
+        };
+        let (user, missing) = signer.edit_user(&format!("revoke {handle}"), handle, Edit::Revoke).await?;
+        Ok(v1::RevokeUserResponse { user: Some(user), missing })
     }
 
-    /// Gives a revoked user access again, with the certified rights that the user still has. The response lists the
+    /// Gives a revoked user access again, with the role and the grants that the user still has. The response lists the
     /// nodes, shards and rooms that have not applied the change yet.
     pub async fn reinstate_user(&self, handle: &Handle) -> Result<v1::ReinstateUserResponse, Error> {
-        // This comes first, because writers leave out a user whose end they know.
-        Box::pin(self.certify_again(handle)).await?;
-        let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
-        self.core.user_reinstate(&self.core.target(Target::Any), request).await
-    }
-
-    /// Undoes the end of a user's access, and signs the certificate that the user had before it.
-    async fn certify_again(&self, handle: &Handle) -> Result<(), Error> {
-        let user = self.user(handle).await?;
-        let key = sha256(&user.user_key);
-        let (certified, stored) = self.fetch_standing(handle, key).await?;
-        let has_ended =
-            self.has_ended(KeyId::of(&key)) || stored.as_ref().is_some_and(|end| End::of(end).ends_access());
-        let kept = match certified.or_else(|| Certified::stated_by(&stored?.kept?).ok()) {
-            Some(rights) => Some(certificate_of(&common_rights(rights, &self.current_rights(&user).await?), key)),
-            None => None,
-        };
-        match self.lift_access_end(handle, key, kept).await {
+        let step = format!("give {handle} access again");
+        if self.client_for_loss().await?.is_none() {
             // An admin who cannot sign may still undo a revocation that nobody has signed.
-            Err(error) if error.code == ErrorCode::Forbidden && !has_ended => Ok(()),
-            lifted => lifted,
-        }
-    }
-
-    /// Replaces a user's lost or stolen key with the key in `card`, the public card of the user's new identity. All
-    /// devices of the old key lose access, including open streams. The response lists the nodes, shards and rooms that
-    /// have not applied the change yet.
-    ///
-    /// Only the nodes refuse the old key. [`Unibus::rekey_user`](crate::Unibus::rekey_user) also signs its end.
-    ///
-    /// The error is `ALREADY_EXISTS` if the user already has this key, unless an interrupted call has left the key
-    /// without a certificate.
-    pub async fn rekey_user(&self, card: &PublicCard) -> Result<v1::RekeyUserResponse, Error> {
-        self.check_can_certify(&format!("replace the key of {}", card.handle)).await?;
-        let before = self.user(&card.handle).await?;
-        let interrupted = self.detect_interrupted_rekey(card, &before).await?;
-        let earlier = interrupted.unwrap_or_else(|| sha256(&before.user_key));
-        let certificate = Box::pin(self.inherited_certificate(card, earlier, &before)).await?;
-
-        let replaced = match interrupted {
-            Some(_) => Box::pin(self.confirm_rekey(before)).await?,
-            None => Box::pin(self.replace_key(card, &before)).await?,
-        };
-        self.certify_change(certificate).await?;
-        Ok(replaced)
-    }
-
-    /// Asks all nodes to confirm the last replacement of a user's key, and changes nothing.
-    #[doc(hidden)]
-    pub async fn confirm_rekey(&self, user: v1::User) -> Result<v1::RekeyUserResponse, Error> {
-        let missing = match (&user.key_change, user.handle.parse::<Handle>()) {
-            // The nodes would take the change for a new one, and a repeated revocation asks them as well.
-            (Some(_), Ok(handle)) if user.status() == UserStatus::Revoked => self.revoke_user(&handle).await?.missing,
-            (Some(change), _) => {
-                let request = v1::RekeyUserRequest { request_id: self.request_id(), change: Some(change.clone()) };
-                self.core.user_rekey(&self.core.target(Target::Any), request).await?.missing
+            if self.has_ended(KeyId::of(&sha256(&self.user(handle).await?.user_key))) {
+                self.check_can_certify(&step).await?;
             }
-            (None, _) => Vec::new(),
-        };
-        Ok(v1::RekeyUserResponse { user: Some(user), missing })
-    }
-
-    /// Detects an interrupted [`rekey_user`](Self::rekey_user). Returns the fingerprint of the user's previous key if
-    /// the nodes already have the new key from `card`, but no certificate for the new key.
-    async fn detect_interrupted_rekey(&self, card: &PublicCard, user: &v1::User) -> Result<Option<[u8; 32]>, Error> {
-        let is_current = user.user_key == card.user_key[..];
-        if !is_current || self.certified(&card.handle, sha256(&card.user_key)).await?.is_some() {
-            return Ok(None);
+            let request = v1::ReinstateUserRequest { request_id: self.request_id(), handle: handle.as_str().into() };
+            return self.core.user_reinstate(&self.core.target(Target::Any), request).await;
         }
-        let change = user.key_change.as_ref().and_then(|proof| verify_key_change(self.cluster_id(), proof).ok());
-        Ok(change.and_then(|change| change.previous_key_fingerprint[..].try_into().ok()))
+        let (user, missing) = self.edit_user(&step, handle, Edit::Reinstate).await?;
+        Ok(v1::ReinstateUserResponse { user: Some(user), missing })
     }
 
-    async fn replace_key(&self, card: &PublicCard, before: &v1::User) -> Result<v1::RekeyUserResponse, Error> {
-        let (identity, cluster) = (self.identity(), self.cluster_id());
-        let change = v1::KeyChange {
-            user: card.handle.to_string(),
-            previous_key_fingerprint: sha256(&before.user_key).to_vec().into(),
-            user_key: card.user_key.to_vec().into(),
-            actor_user: identity.handle.to_string(),
-            actor_device: identity.device_id().to_bytes(),
-            created_ms: self.core.platform.wall_ms(),
+    /// Replaces a user's lost or stolen key with the key in `card`, the public card of the user's new identity. The old key
+    /// ends for good, and all its devices lose access, including open streams. A revoked user has access again. Repeating
+    /// the call is harmless.
+    ///
+    /// [`Unibus::rekey_user`](crate::Unibus::rekey_user) also lists what the old key has signed.
+    pub async fn rekey_user(&self, card: &PublicCard) -> Result<Rekeyed, Error> {
+        let step = format!("replace the key of {}", card.handle);
+        self.check_can_certify(&step).await?;
+        let (user, missing) = self.edit_user(&step, &card.handle, Edit::Rekey(card)).await?;
+        Ok(Rekeyed { user, missing })
+    }
+
+    /// Fails unless the access log and this device agree on the key of a user who is about to gain a right.
+    pub(super) async fn check_key_is_trusted(&self, step: &str, user: &Handle) -> Result<(), Error> {
+        if self.fetch_signable_fingerprint(user).await? == self.fetch_reported_fingerprint(user).await? {
+            return Ok(());
+        }
+        let message = format!(
+            "{step}: the nodes report another key for {user} than the one that was compared on this device; nothing was \
+             changed. Ask {user} for their device id, and run: unibusctl device verify ID {user}"
+        );
+        Err(Error::new(ErrorCode::Forbidden, message))
+    }
+
+    /// Fails if a revoked user's key has entered the log only on the nodes' word. Revoking such a key needs no proof, but
+    /// giving it access does.
+    async fn check_key_is_proven(&self, step: &str, log: &AccessLog, user: &Handle, key: &[u8]) -> Result<(), Error> {
+        let gives_access = |effect: &Effect| match effect {
+            Effect::User { after, .. } => after.user_key == key && !after.is_revoked,
+            Effect::Accepted { user_key, .. } => user_key == key,
+            _ => false,
         };
-        let change = Signed::sign(cluster, &change, &[&identity.device_key]);
-        let proof = v1::KeyChangeProof { change: Some(change), actor: Some(identity.actor_proof(cluster)) };
-        let request = v1::RekeyUserRequest { request_id: self.request_id(), change: Some(proof) };
-        self.core.user_rekey(&self.core.target(Target::Any), request).await
+        if log.history().iter().any(|step| step.effects.iter().any(gives_access))
+            || self.had_certificate(user, sha256(key)).await?
+            || self.fetch_signable_fingerprint(user).await.is_ok_and(|compared| compared == sha256(key))
+        {
+            return Ok(());
+        }
+        let message = format!(
+            "{step}: the key that the nodes report for {user} {NOT_CERTIFIED}, and never was; nothing was changed. Ask \
+             {user} for their device id and run `unibusctl device verify ID {user}` first, or give them a new key with \
+             `unibusctl user rekey {user}`"
+        );
+        Err(Error::new(ErrorCode::Forbidden, message).because(Reason::NotCertified))
+    }
+
+    pub(super) async fn find_user(&self, handle: &Handle) -> Result<Option<v1::User>, Error> {
+        match self.user(handle).await {
+            Err(error) if error.code == ErrorCode::UserNotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    /// Changes an existing user. Returns the user afterwards, and the places that have not applied the change yet.
+    async fn edit_user(&self, step: &str, handle: &Handle, edit: Edit<'_>) -> Result<(v1::User, Vec<String>), Error> {
+        let planned = &parking_lot::Mutex::new(v1::User::default());
+        let plan = |log: Arc<AccessLog>| -> BoxFuture<'_, _> {
+            Box::pin(async move {
+                let row = self.user(handle).await?;
+                self.check_admin_in(step, &log)?;
+                let (state, plan) = self.plan_edit(step, &log, handle, &state_in_rows(&row), edit).await?;
+                let role = if state.is_admin { UserRole::Admin } else { UserRole::Member };
+                let status = if state.is_revoked { UserStatus::Revoked } else { UserStatus::Active };
+                *planned.lock() =
+                    v1::User { user_key: state.user_key, role: role.into(), status: status.into(), ..row };
+                Ok(plan)
+            })
+        };
+        // An admin who has just given up their own access could not look the user up again.
+        let missing = self.change_access(step, &plan).await?;
+        let user = planned.lock().clone();
+        Ok((user, missing))
+    }
+
+    /// Returns the state that `edit` gives a user, and what the log needs for it.
+    async fn plan_edit(
+        &self,
+        step: &str,
+        log: &AccessLog,
+        handle: &Handle,
+        row: &LoggedUser,
+        edit: Edit<'_>,
+    ) -> Result<(LoggedUser, Plan), Error> {
+        let name = handle.as_str();
+        let logged = log.user(name);
+        let mut state = match logged {
+            // An opening may have enforced a loss unsigned. The nodes' word can thus take rights away, but give none.
+            Some(logged) => LoggedUser {
+                is_admin: logged.is_admin && row.is_admin,
+                is_revoked: logged.is_revoked || row.is_revoked,
+                ..logged.clone()
+            },
+            None if matches!(edit, Edit::Revoke | Edit::Rekey(_)) => LoggedUser { is_admin: false, ..row.clone() },
+            None => {
+                let message = format!(
+                    "{step}: the key that the nodes report for {name} {NOT_CERTIFIED}; nothing was changed. Confirm its \
+                     fingerprint with {name} and run `unibusctl trust init`, or run `unibusctl user revoke {name}`"
+                );
+                return Err(Error::new(ErrorCode::Forbidden, message).because(Reason::NotCertified));
+            }
+        };
+        match edit {
+            Edit::Role(role) => state.is_admin = role == UserRole::Admin,
+            Edit::Revoke => state.is_revoked = true,
+            Edit::Reinstate => {
+                self.check_key_is_proven(step, log, handle, &state.user_key).await?;
+                state.is_revoked = false;
+            }
+            // The nodes show the user as revoked until all of them have applied an earlier attempt.
+            Edit::Rekey(card) if logged.is_some_and(|it| it.user_key == card.user_key[..]) => {
+                return Ok((logged.cloned().unwrap_or(state), Plan::Confirm(name.into())));
+            }
+            Edit::Rekey(card) => {
+                state.user_key = card.user_key.to_vec().into();
+                state.is_revoked = false;
+            }
+        }
+
+        // Devices lift a revocation that a restore has lost only for a reinstatement that follows one in the log.
+        let mut changes = Vec::new();
+        let may_be_remembered = self.has_ended(KeyId::of(&sha256(&state.user_key))) || row.is_revoked;
+        if matches!(edit, Edit::Reinstate) && may_be_remembered && logged.is_some_and(|it| !it.is_revoked) {
+            let revoked = LoggedUser { is_revoked: true, ..state.clone() };
+            changes = self.changes_to(handle, logged, &revoked).await?;
+            changes.push(user_change(name, &state, Vec::new()));
+        } else if logged != Some(&state) || *row != state {
+            changes = self.changes_to(handle, logged, &state).await?;
+        }
+        let plan = if changes.is_empty() { Plan::Confirm(name.into()) } else { Plan::Changes(changes) };
+        Ok((state, plan))
+    }
+
+    /// Returns the changes that take a user from the state `before` to `after`, and keep the user's rooms valid.
+    pub(super) async fn changes_to(
+        &self,
+        handle: &Handle,
+        before: Option<&LoggedUser>,
+        after: &LoggedUser,
+    ) -> Result<Vec<AccessChange>, Error> {
+        let name = handle.as_str();
+        let loses = |before: &&LoggedUser| {
+            !before.is_revoked
+                && (after.is_revoked || after.user_key != before.user_key || (before.is_admin && !after.is_admin))
+        };
+        let Some(before) = before.filter(loses) else { return Ok(vec![user_change(name, after, Vec::new())]) };
+        let rooms = self.rooms_to_keep(handle, |_| true).await?;
+        Ok(keeping_rooms(name, before, &rooms, |kept| user_change(name, after, kept)))
     }
 }

@@ -134,7 +134,7 @@ impl Unibus {
     pub(crate) fn with_sealer(mut self, sealer: Sealer) -> Self {
         let bound = sealer.pinning_client();
         self.client.pins = bound.pins;
-        self.client.kept_root = bound.kept_root;
+        self.client.kept_trust = bound.kept_trust;
         Self { client: self.client, keys: sealer.into(), feature_state: Arc::default() }
     }
 
@@ -163,6 +163,7 @@ impl Unibus {
     /// # }
     /// ```
     pub fn keys_in_memory(self) -> Self {
+        self.client.core.journal.lock().follow_key_store(None);
         let sealer = self.keys().with_key_store(KeyStore::in_memory());
         self.with_sealer(sealer)
     }

@@ -129,7 +129,8 @@ impl Keeper {
             }
         };
         self.share_keyrings_with(&device).await?;
-        Ok(device.with_root(Some(root)))
+        self.client.current_log().await?;
+        Ok(device.with_root(Some(root)).with_access_head(self.client.known_head()))
     }
 
     async fn share_keyrings_with(&self, device: &Identity) -> Result<(), Error> {

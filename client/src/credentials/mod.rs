@@ -162,7 +162,8 @@ impl Credentials {
         if let Some(known) = known {
             known.complete(&client);
         }
-        client.keeping_root_in(self.key_store.clone().map_or_else(KeyStore::in_memory, KeyStore::in_dir))
+        client.core.journal.lock().follow_key_store(self.key_store.as_ref());
+        client.keeping_trust_in(self.key_store.clone().map_or_else(KeyStore::in_memory, KeyStore::in_dir))
     }
 
     /// Creates a client whose calls a backup answers. Its [bus](Self::bus) never changes the key store.
@@ -180,7 +181,7 @@ impl Credentials {
         let client =
             Client::unconnected(TokioPlatform::new(&self.ca).answered_by(saved), config, self.identity.clone());
         *client.core.ends.lock() = KnownEnds::disabled();
-        client.keeping_root_in(KeyStore::for_backup(self.key_store.clone()))
+        client.keeping_trust_in(KeyStore::for_backup(self.key_store.clone()))
     }
 
     /// Creates the bus with which one room of a backup is read, in order to copy it into the cluster of `live`. The
@@ -220,6 +221,7 @@ impl Credentials {
         }
         let bus = self.bus(client);
         bus.start_monitor();
+        bus.keys.verifier().spawn_repeat_of_own_losses();
         Ok(bus)
     }
 

@@ -75,6 +75,11 @@ impl KeyStore {
         Self { dir: None, is_for_backup: false }
     }
 
+    /// Returns the directory of the store, if it is meant to be on disk.
+    pub(crate) fn dir(&self) -> Option<&PathBuf> {
+        self.dir.as_ref()
+    }
+
     /// Returns whether the store is meant to be on disk.
     pub(crate) fn has_directory(&self) -> bool {
         self.dir.is_some()

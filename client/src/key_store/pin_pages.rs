@@ -37,7 +37,7 @@ fn root_of(record: &str) -> Option<&'static str> {
         "roster" | "accepted" => Some("rooms-"),
         "room" | "signed" | "former" => Some("subjects-"),
         "user" | "compared" | "unproven" | "replaced" | "invited" => Some("users-"),
-        "ended-keys" | "imported" | "root" => Some("device-"),
+        "access" | "ended-keys" | "imported" | "root" => Some("device-"),
         _ => None,
     }
 }

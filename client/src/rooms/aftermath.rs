@@ -1,5 +1,5 @@
-//! The order of the steps that end a key, a device or a right, once the nodes have accepted the change. Until the steps
-//! are done, only the nodes enforce it, and a faulty node could go on showing the key to other devices.
+//! The steps that follow the end of a key or a device: rosters learn of revoked devices, and the caller learns what the
+//! key has left behind.
 
 use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
@@ -7,7 +7,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 
 use super::parse_user;
-use crate::{EndPlan, Ending, Error, ErrorCode, KeyUse, KeyUses, Unibus, Use};
+use crate::{Ending, Error, KeyUse, KeyUses, Unibus, Use};
 
 /// What the end of a user's key has found and done.
 #[derive(Clone, Debug, Default)]
@@ -22,14 +22,11 @@ pub struct EndReport {
     pub left: Vec<(Subject, Error)>,
     /// What the ended keys hold or have signed, as far as the caller may see it. It stays in effect.
     pub uses: KeyUses,
-    /// The ends, and the users and rooms that are certified again so that they outlive the keys. It is empty in a
-    /// cluster without a root of trust.
-    pub plan: EndPlan,
 }
 
-/// The steps that follow one change of a user. Any certified admin can run them again until they succeed.
+/// The steps that follow one change of a user. They can be repeated until they succeed.
 pub struct Aftermath<'a> {
-    /// The bus that signs the ends.
+    /// The bus that has made the change.
     pub caller: &'a Unibus,
     /// Further identities whose rooms are examined and repaired too, such as a service's keeper.
     pub others: &'a [Unibus],
@@ -37,13 +34,11 @@ pub struct Aftermath<'a> {
     pub user: &'a Handle,
     /// The change that was made.
     pub ending: &'a Ending,
-    /// Decides whether the users and rooms in the report's plan are genuine.
-    pub vouch: &'a (dyn Fn(&EndReport) -> bool + Sync),
 }
 
 #[compiled_once]
 impl Aftermath<'_> {
-    /// Records revoked devices in rosters, lists what the ended keys hold or have signed, and signs their ends. After an
+    /// Records revoked devices in rosters, and lists what the ended keys hold or have signed. After an
     /// error, `report` has the results of the steps before it.
     pub async fn run(&self, report: &mut EndReport) -> Result<(), Error> {
         let Self { user, ending, .. } = *self;
@@ -62,25 +57,7 @@ impl Aftermath<'_> {
             report.uses.uses.extend(found.uses);
             report.uses.failed.extend(found.failed);
         }
-        self.sign_ends(report).await
-    }
-
-    /// Runs only the last step, which is all that a lost right needs.
-    pub async fn sign_ends(&self, report: &mut EndReport) -> Result<(), Error> {
-        let user = self.user;
-        report.plan = Box::pin(self.caller.plan_key_ends(user, self.ending)).await?;
-        // The cluster has no root, or an earlier run has signed everything.
-        if report.plan.ends.is_empty() {
-            return Ok(());
-        }
-        if report.plan.needs_review() && !(self.vouch)(report) {
-            let message = format!(
-                "nobody has vouched for the users and rooms that depend on {user}; revoke or remove those that a thief \
-                 has added"
-            );
-            return Err(Error::new(ErrorCode::Invalid, message));
-        }
-        Box::pin(self.caller.end_keys(&report.plan)).await.map_err(during(format!("end the keys of {user}")))
+        Ok(())
     }
 }
 
@@ -99,78 +76,52 @@ fn during(step: String) -> impl FnOnce(Error) -> Error {
 }
 
 impl Unibus {
-    /// Ends a user's access, and signs that end, so that devices give the user no keys whatever a node reports. Needs
-    /// the cluster's admin role.
+    /// Ends a user's access, so that nodes refuse the user, and devices give the user no keys whatever a node reports.
+    /// Needs the cluster's admin role.
     ///
-    /// The users and rooms that the user has certified or created are certified again in the caller's name. A thief may
-    /// have added some, so `vouch` first gets them in the report's plan. If it returns false, the call fails, and the
-    /// user stays revoked on the nodes.
+    /// The users whom that user has added, and the rooms that it has created, stay valid. After a theft, look for the
+    /// thief's additions among the report's `uses`.
     ///
     /// Cancel safe: repeating a cancelled or failed call completes it.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
-    /// let report = bus.revoke_user("bob", |report| report.plan.certificates.is_empty()).await?;
+    /// let report = bus.revoke_user("bob").await?;
     /// println!("check: {:?}", report.uses);
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn revoke_user(
-        &self,
-        user: &str,
-        vouch: impl Fn(&EndReport) -> bool + Send + Sync,
-    ) -> Result<EndReport, Error> {
+    pub async fn revoke_user(&self, user: &str) -> Result<EndReport, Error> {
         let user = parse_user(user)?;
         let missing = self.client.revoke_user(&user).await?.missing;
-        self.complete_change(&user, &Ending::Access, missing, &vouch).await
+        self.complete_change(&user, &Ending::Access, missing).await
     }
 
-    /// Replaces a user's lost or stolen key with the key in `card`, and signs the end of the earlier key. `vouch` has the
-    /// same task as for [`revoke_user`](Self::revoke_user). Each room must then take the user in again.
+    /// Replaces a user's lost or stolen key with the key in `card`, and ends the earlier key for good. The report is that
+    /// of [`revoke_user`](Self::revoke_user). Each room must then take the user in again.
     ///
     /// Cancel safe: repeating a cancelled or failed call completes it.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus, card: unibus_client::proto::files::PublicCard)
     /// # -> Result<(), Box<dyn std::error::Error>> {
-    /// let report = bus.rekey_user(&card, |report| report.plan.certificates.is_empty()).await?;
+    /// let report = bus.rekey_user(&card).await?;
     /// println!("check: {:?}", report.uses);
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn rekey_user(
-        &self,
-        card: &PublicCard,
-        vouch: impl Fn(&EndReport) -> bool + Send + Sync,
-    ) -> Result<EndReport, Error> {
-        let missing = match Box::pin(self.client.rekey_user(card)).await {
-            Ok(replaced) => replaced.missing,
-            // An earlier call has replaced the key, and may have left the other steps.
-            Err(error) if error.code == ErrorCode::AlreadyExists => {
-                let user = self.client.user(&card.handle).await?;
-                if user.user_key != card.user_key[..] {
-                    return Err(error);
-                }
-                self.client.confirm_rekey(user).await?.missing
-            }
-            Err(error) => return Err(error),
-        };
-        self.complete_change(&card.handle, &Ending::Reported, missing, &vouch).await
+    pub async fn rekey_user(&self, card: &PublicCard) -> Result<EndReport, Error> {
+        let missing = Box::pin(self.client.rekey_user(card)).await?.missing;
+        self.complete_change(&card.handle, &Ending::Reported, missing).await
     }
 
-    async fn complete_change(
-        &self,
-        user: &Handle,
-        ending: &Ending,
-        missing: Vec<String>,
-        vouch: &(dyn Fn(&EndReport) -> bool + Sync),
-    ) -> Result<EndReport, Error> {
-        let mut report = EndReport { missing, ..EndReport::default() };
-        let aftermath = Aftermath { caller: self, others: &[], user, ending, vouch };
-        Box::pin(aftermath.run(&mut report)).await.map_err(|error| {
-            during(format!("so far only the nodes enforce what {user} has lost"))(error).after_partial_effect()
-        })?;
+    async fn complete_change(&self, user: &Handle, ending: &Ending, missing: Vec<String>) -> Result<EndReport, Error> {
         Box::pin(self.keys.verifier().save_ends()).await?;
+        let mut report = EndReport { missing, ..EndReport::default() };
+        let aftermath = Aftermath { caller: self, others: &[], user, ending };
+        Box::pin(aftermath.run(&mut report)).await.map_err(|error| {
+            during(format!("the key of {user} has ended, but a later step has failed"))(error).after_partial_effect()
+        })?;
         Ok(report)
     }
 }

@@ -1,7 +1,7 @@
 //! Answers what the keys of a user hold and have signed, and repairs what remains after one of them has ended. Every
 //! way of ending a key leads here, so none needs a list of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_macros::compiled_once;
 use unibus_proto::ended::KeyId;
@@ -9,14 +9,14 @@ use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    ActorProof, DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, StateKind, UserCertificate, UserRole, UserStatus,
+    ActorProof, DeviceBundle, Room, RoomRole, RosterEvent, RosterOp, StateKind, UserRole, UserStatus,
 };
-use unibus_trust::{signer_ids, verify_invitation};
+use unibus_trust::access::{AccessLog, Effect, Signer, Step};
+use unibus_trust::verify_invitation;
 
-use crate::admin::ending::certified_key;
 use crate::bus::{Unibus, parse_subject};
 use crate::e2e::SignedChange;
-use crate::{EndPlan, Ending, Error, ErrorCode, Handover};
+use crate::{Ending, Error, ErrorCode, Handover};
 
 /// Something that a key holds or has signed.
 #[derive(Clone, Debug, PartialEq)]
@@ -29,8 +29,13 @@ pub enum Use {
     Schedule(String),
     /// The key has signed the open invitation of this user.
     Invitation(String),
-    /// The key has signed this certificate of another user's key.
-    Certificate(UserCertificate),
+    /// The key has given an active user their present key, or their admin role.
+    User {
+        /// The handle of that user.
+        user: String,
+        /// True if that user is an admin.
+        is_admin: bool,
+    },
     /// The user has a key backup, whose recovery key each device that adds to it holds.
     KeyBackup,
 }
@@ -81,12 +86,53 @@ impl Holder<'_> {
         let key = Some(sha256(&signer?.user_key));
         (bundle.user == self.user.as_str()).then(|| self.use_by(None, what, key, &bundle.device_id))
     }
+
+    /// Returns the active users who have their key or their admin role from one of the holder's keys, of which `key` is
+    /// the current one.
+    fn users_in(&self, log: &AccessLog, key: [u8; 32]) -> Vec<KeyUse> {
+        let mut inviters = BTreeMap::new();
+        let mut givers = BTreeMap::new();
+        for Step { signer, effects, .. } in log.history() {
+            for effect in effects {
+                match effect {
+                    Effect::Invited(invite) => _ = inviters.insert(invite.user, signer.clone()),
+                    Effect::Accepted { user, .. } => givers.extend(inviters.remove(&user).map(|by| (user, vec![by]))),
+                    Effect::User { name, before, after, .. } if !after.is_revoked => {
+                        let kept = before.filter(|before| before.user_key == after.user_key && !before.is_revoked);
+                        let signers: &mut Vec<Signer> = givers.entry(name).or_default();
+                        match kept {
+                            None => *signers = vec![signer.clone()],
+                            Some(before) if after.is_admin && !before.is_admin => signers.push(signer.clone()),
+                            Some(before) if before.is_admin && !after.is_admin => signers.truncate(1),
+                            Some(_) => {}
+                        }
+                    }
+                    _ => {}
+                }
+            }
+        }
+
+        let mut uses = Vec::new();
+        for (user, signers) in givers {
+            let Some(state) = log.user(&user).filter(|state| !state.is_revoked) else { continue };
+            let is_root = log.root().is_some_and(|root| root.user == user);
+            let Some(signer) = signers.iter().rfind(|signer| signer.user == self.user.as_str()) else { continue };
+            if !is_root && user != self.user.as_str() {
+                let what = Use::User { user, is_admin: state.is_admin };
+                let device = signer.device.map(DeviceId::to_bytes).unwrap_or_default();
+                let mut found = self.use_by(None, what, None, &device);
+                found.has_ended |= signer.key != KeyId::of(&key) || signer.ids().any(|id| log.has_ended(id));
+                uses.push(found);
+            }
+        }
+        uses
+    }
 }
 
 #[compiled_once]
 impl Unibus {
     /// Lists what the present and earlier keys of a user hold and have signed. Rooms come from their verified rosters, so
-    /// only the caller's own rooms are covered. Certificates and invitations need the cluster's admin role, and a key
+    /// only the caller's own rooms are covered. Users and invitations need the cluster's admin role, and a key
     /// backup is visible only to its user.
     #[doc(hidden)]
     pub async fn key_uses(&self, user: &Handle, ending: &Ending) -> Result<KeyUses, Error> {
@@ -131,19 +177,8 @@ impl Unibus {
             }
         }
 
-        let listed = self.client.list_key_uses(&[KeyId::of(&key)], false).await?.certified;
-        for path in listed.into_iter().flat_map(|listed| listed.paths) {
-            let Some(link) = path.links.first() else { continue };
-            let stated: UserCertificate =
-                link.certificate.iter().find_map(|it| it.decode_unverified().ok()).unwrap_or_default();
-            let Some(certified) = certified_key(&path) else { continue };
-            let is_its_own = link.issuer.iter().any(|issuer| signer_ids(issuer)[0] == KeyId::of(&key));
-            if is_its_own
-                && (!stated.is_invitation || path.acceptance.is_some())
-                && self.client.verify_certificate_paths(certified, std::slice::from_ref(&path)).await?.is_some()
-            {
-                uses.extend(holder.signed_by(link.issuer.as_ref(), Use::Certificate(stated)));
-            }
+        if self.client.find_root().await?.is_some() {
+            uses.extend(holder.users_in(&*self.client.access_log().await?, key));
         }
         Ok(uses)
     }
@@ -187,26 +222,6 @@ impl Unibus {
             }
         }
         Ok(uses)
-    }
-
-    /// Finds the keys, devices and rights that a user has lost and whose end nobody has signed, with the users and rooms
-    /// that depend on them. It changes nothing. The plan is empty in a cluster without a root.
-    ///
-    /// Fails with `FORBIDDEN` if there is something to end, and the caller is no certified admin without those keys.
-    #[doc(hidden)]
-    pub async fn plan_key_ends(&self, user: &Handle, ending: &Ending) -> Result<EndPlan, Error> {
-        self.keys.verifier().load_ends().await?;
-        Box::pin(self.client.plan_due_ends(user, ending)).await
-    }
-
-    /// Certifies the users and rooms of a plan, and then signs its ends. A thief may have signed some of them, so a person
-    /// should confirm the plan first.
-    ///
-    /// Cancel safe: a new plan continues a cancelled or failed call.
-    #[doc(hidden)]
-    pub async fn end_keys(&self, plan: &EndPlan) -> Result<(), Error> {
-        let signed = Box::pin(self.client.sign_key_ends(plan)).await;
-        self.keys.verifier().exchange_ends().await.and(signed)
     }
 
     /// Records a user's revoked devices in the rosters of that user's encrypted and signed rooms, as far as the caller

@@ -10,7 +10,7 @@ use unibus_proto::id::{ClusterId, ProducerId, RequestId};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1;
 
-use super::root::KeptRoot;
+use super::root::KeptTrust;
 use super::signing::{Pins, RosterChain};
 use crate::transport::core::Core;
 use crate::transport::nodes::Target;
@@ -31,8 +31,8 @@ pub struct Client {
     /// Checks each membership change that this client signs against what the device remembers, and records the change
     /// afterwards. `None` unless the client is bound to a key store.
     pub(crate) pins: Option<Arc<dyn Pins>>,
-    /// The key store's record of an adopted root. With `None`, such a root is kept only in memory.
-    pub(crate) kept_root: Option<Arc<KeptRoot>>,
+    /// The key store's records of an adopted root and of the access log. With `None`, both are kept only in memory.
+    pub(crate) kept_trust: Option<Arc<KeptTrust>>,
     /// The state of the membership history of the room that this client changed last. It is cached, so that a series of
     /// changes reads that history only once.
     pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
@@ -45,7 +45,7 @@ impl Clone for Client {
             consumers_of: self.consumers_of.clone(),
             without_admin_rights: self.without_admin_rights,
             pins: self.pins.clone(),
-            kept_root: self.kept_root.clone(),
+            kept_trust: self.kept_trust.clone(),
             last_chain: self.last_chain.clone(),
         }
     }
@@ -88,19 +88,22 @@ impl Client {
             consumers_of: None,
             without_admin_rights: false,
             pins: None,
-            kept_root: None,
+            kept_trust: None,
             last_chain: Arc::default(),
         }
     }
 
     /// Creates a client for another identity, with the same nodes and settings. It signs in with its first call. An
     /// identity without a root of trust inherits the one that this client has [found](Self::find_root) so far, and
-    /// every identity the ends of keys that it knows.
+    /// every identity what it knows of the access log.
     #[doc(hidden)]
     pub fn as_user(&self, identity: Identity) -> Self {
         let root = identity.root().or(self.known_root());
         let identity = identity.with_root(root).with_ended_keys(&self.known_ends());
-        Self::on(self.core.platform.clone(), self.core.config.clone(), identity)
+        let client = Self::on(self.core.platform.clone(), self.core.config.clone(), identity);
+        self.pass_access_to(&client);
+        *client.core.journal.lock() = self.core.journal.lock().clone();
+        client
     }
 
     /// The identity that the client signs in with.

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use unibus_host::files::Identity;
 use unibus_macros::compiled_once;
+use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::signed::sha256;
 use unibus_proto::v1::{self, DeviceBundle, DeviceEnd, DeviceList, EndedDevice, Signed};
 
 use super::signing::node_lie_error;
@@ -19,6 +21,19 @@ const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
 
 unary!(devices_publish, "DeviceService/PublishDeviceList", v1::PublishDeviceListRequest, v1::PublishDeviceListResponse);
 unary!(read devices_get, "DeviceService/GetDeviceList", v1::GetDeviceListRequest, v1::GetDeviceListResponse);
+
+/// The change of a user that the caller has just made. It counts even if a node hides it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub enum Ending {
+    /// Only what the nodes report has ended.
+    #[default]
+    Reported,
+    /// The user was revoked.
+    Access,
+    /// These devices of the user were revoked.
+    Devices(Vec<DeviceId>),
+}
 
 #[compiled_once]
 impl Client {
@@ -81,12 +96,46 @@ impl Client {
                 }
             }
         };
-        let published = self.change_own_device_list(Vec::new(), end).await?;
+        self.user_signer()?;
+        // The log comes first, because nodes refuse a list with a revoked device that it has not ended.
+        let missing = match reason {
+            DeviceEnd::Revoked => Box::pin(self.end_own_device(device)).await?,
+            _ => Vec::new(),
+        };
+        let has_ended_itself =
+            self.has_ended(KeyId::of_device(&self.own_fingerprint(), &self.identity().device_id().0));
+        let mut published = match has_ended_itself && device == self.identity().device_id() {
+            true => v1::PublishDeviceListResponse::default(),
+            false => self.change_own_device_list(Vec::new(), end).await?,
+        };
+        published.missing.extend(missing);
+        published.missing.sort();
+        published.missing.dedup();
         // This comes last, because a stolen device must be revocable without a usable key store.
         if let Some(pins) = &self.pins {
             pins.record_device_end(device).await?;
         }
         Ok(published)
+    }
+
+    /// Returns the devices that the list of the user key `key` names as revoked, and those of `ending`.
+    pub(crate) async fn revoked_devices(
+        &self,
+        user: &Handle,
+        key: [u8; 32],
+        ending: &Ending,
+    ) -> Result<Vec<DeviceId>, Error> {
+        let answer = self.device_list(user).await?;
+        let signed = answer.device_list.filter(|_| sha256(&answer.user_key) == key);
+        let list = signed.and_then(|it| it.verify::<DeviceList>(self.cluster_id(), &[&answer.user_key]).ok());
+        let revoked = list.unwrap_or_default().ended.into_iter().filter(|it| it.reason() == DeviceEnd::Revoked);
+        let mut devices: Vec<_> = revoked.filter_map(|it| DeviceId::from_bytes(&it.device_id).ok()).collect();
+        if let Ending::Devices(named) = ending {
+            devices.extend(named);
+        }
+        devices.sort();
+        devices.dedup();
+        Ok(devices)
     }
 
     /// Asks all nodes to confirm the caller's newest device list. Returns a description of each one that has not.
@@ -135,11 +184,16 @@ impl Client {
             } else {
                 newest
             };
-            match self.publish_device_list(signed, fresh.clone()).await {
+            match self.publish_device_list(signed.clone(), fresh.clone()).await {
                 Err(error) if error.code == ErrorCode::SequenceMismatch && tries < LIST_CHANGE_ATTEMPTS_MAX => {
                     tries += 1
                 }
-                published => return published,
+                Ok(published) => {
+                    let mut bundles = [bundles, fresh].concat();
+                    bundles.retain(|bundle| list.bundle_hashes.iter().any(|hash| *hash == bundle.payload_hash()[..]));
+                    return self.journal_own_devices(signed, bundles).await.map(|()| published);
+                }
+                failed => return failed,
             }
         }
     }

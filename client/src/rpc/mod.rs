@@ -1,9 +1,12 @@
 //! The type `Client`, and the calls on it that several features share. Nothing here encrypts or decrypts a message.
 
-pub(crate) mod certificates;
+pub(crate) mod access;
 pub(crate) mod client;
+pub(crate) mod closed;
+pub(crate) mod creation;
 pub(crate) mod devices;
-mod key_ends;
+pub(crate) mod directory;
+pub(crate) mod journal;
 pub(crate) mod keyrings;
 pub(crate) mod keys;
 pub(crate) mod paging;

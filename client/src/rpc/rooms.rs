@@ -325,7 +325,7 @@ impl Client {
     ) -> Result<v1::ReadRosterResponse, Error> {
         let request = v1::ReadRosterRequest { room: Some(room.wire()), from_height, page_size: PAGE_MAX, from_epoch };
         let page = self.core.read_roster(&self.core.target(Target::Any), request).await?;
-        self.notice_key_ends(page.key_ends).await?;
+        self.notice_access(page.access.as_ref()).await?;
         Ok(page)
     }
 
@@ -387,7 +387,19 @@ impl Client {
         role: RoomRole,
         fingerprint: [u8; 32],
     ) -> Result<v1::AppendRosterResponse, Error> {
-        self.append_roster_event(room.into(), |_| addition_event(user, role, fingerprint)).await
+        let room = room.into();
+        let add = || self.append_roster_event(room.clone(), |_| addition_event(user, role, fingerprint));
+        let exists = match add().await {
+            Err(error) if error.code == ErrorCode::AlreadyExists => error,
+            added => return added,
+        };
+        // The opening of a restored cluster has barred a member who is in the roster, and whom the nodes do not list.
+        let is_restored = self.core.history.load(std::sync::atomic::Ordering::Relaxed) > 0;
+        if !is_restored || self.members(room.clone()).await?.iter().any(|member| member.user == user.as_str()) {
+            return Err(exists);
+        }
+        Box::pin(self.remove_member(room.clone(), user)).await?;
+        add().await.map_err(Error::after_partial_effect)
     }
 
     /// Removes a member, who can no longer read or publish in the room.

@@ -53,7 +53,8 @@ impl RosterChain {
     /// Returns `None` if the event does not belong to `room`, or does not follow `before`.
     fn after(before: Option<Self>, room: RoomId, signed: &Signed, root: Option<Root>) -> Option<Self> {
         let event = signed.decode_unverified::<RosterEvent>().ok().filter(|event| event.room_id == room.0[..])?;
-        let head = Bytes::copy_from_slice(&signed.payload_hash());
+        let hash = signed.payload_hash();
+        let head = Bytes::copy_from_slice(&hash);
         let height = event.height;
         let names_root = root.is_some_and(|root| event.subject_key_fingerprint == root.0[..]);
         let appoints = matches!(event.op(), RosterOp::Create | RosterOp::Add) && event.role() == v1::RoomRole::Admin;
@@ -68,7 +69,7 @@ impl RosterChain {
                 spare_admin: event.spare_admin,
                 root_was_ever_member: names_root,
                 admin_keys: BTreeMap::new(),
-                members: Memberships::default().after(&event),
+                members: Memberships::default().after(&event, &hash),
                 ended_devices: BTreeSet::new(),
             }),
             Some(before) if height == before.height + 1 && event.previous_hash == before.head => Some(Self {
@@ -77,7 +78,7 @@ impl RosterChain {
                 head,
                 keyrings: event.keyrings.filter(|_| event.op() == RosterOp::Policy).unwrap_or(before.keyrings),
                 root_was_ever_member: before.root_was_ever_member || names_root,
-                members: before.members.after(&event),
+                members: before.members.after(&event, &hash),
                 ..before
             }),
             _ => None,
@@ -263,10 +264,13 @@ impl Client {
         let Some(answer) = answer else { return Ok(None) };
 
         *self.last_chain.lock() = RosterChain::after(Some(chain.clone()), chain.room, &event, root);
+        let entry = RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence };
+        // The pins and the journal each protect without the other.
+        let journaled = Box::pin(self.journal_own_event(chain, &entry)).await;
         if let Some(record) = recorder {
-            record(RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence }).await?;
+            record(entry).await?;
         }
-        Ok(Some(answer))
+        journaled.map(|()| Some(answer))
     }
 
     #[compiled_once]

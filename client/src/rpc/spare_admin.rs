@@ -1,13 +1,16 @@
 //! The spare admin: the root as a second admin of rooms, so that a room outlives the loss of its creator's key.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use unibus_host::files::Root;
+use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{AppendRosterResponse, RoomRole, RosterEvent, RosterOp, Signed};
 
-use super::certificates::root_bytes;
 use super::rooms::{RoomKey, RoomSettings};
+use super::root::root_bytes;
 use super::signing::RosterChain;
 use crate::{Client, Error, ErrorCode};
 
@@ -16,6 +19,10 @@ use crate::{Client, Error, ErrorCode};
 pub(crate) fn is_agent_answer_room(subject: &Subject) -> bool {
     subject.as_str().strip_prefix("agent.").is_some_and(|rest| rest.contains(".to."))
 }
+
+/// True once a client has warned that its root was replaced.
+#[derive(Default)]
+struct FormerRootWarning(AtomicBool);
 
 impl RoomSettings {
     /// Returns whether a new room with these settings and this subject gets the recovery user as a second admin (the
@@ -39,14 +46,29 @@ impl RosterChain {
 #[compiled_once]
 impl Client {
     /// Returns the verified handle of the spare admin: the user of the root of trust, who is a second admin of new
-    /// rooms. Returns `None` if the cluster has no root, or the root was created without that role.
+    /// rooms. Returns `None` if the cluster has no root, the root was created without that role, or it was replaced.
     #[doc(hidden)]
     pub async fn spare_admin(&self) -> Result<Option<Handle>, Error> {
         if self.find_root().await?.is_none() {
             return Ok(None);
         }
-        let root = self.root_certificate().await?;
-        Ok(root.is_spare_admin.then_some(root.user))
+        let root = self.root().await?;
+        let log = self.current_log().await?;
+        // Any admin can name the log's root, so only a person's choice makes another key read new rooms.
+        if log.is_taken_over() || log.is_former_root(&root.0) {
+            if !self.core.shared::<FormerRootWarning>().0.swap(true, Ordering::Relaxed) {
+                self.core.warn(WarningCode::FormerRoot.with(format!(
+                    "the root {root} of these credentials was replaced, so new rooms get no spare admin. Ask an admin of \
+                     the cluster for the new fingerprint, and run `unibusctl trust root FINGERPRINT --replace`; a service \
+                     needs `unibusctl service refresh`"
+                )));
+            }
+            return Ok(None);
+        }
+        if log.head().height == 0 {
+            return Err(self.no_log_error(root).await);
+        }
+        Ok(log.spare_admin().and_then(|spare| spare.user.parse().ok()))
     }
 
     /// Returns the spare admin to add to a new room, or `None` if the room gets none or the caller is the root.
@@ -110,8 +132,7 @@ impl Client {
         }
         for (user, key) in &chain.admin_keys {
             let Ok(key) = <[u8; 32]>::try_from(&key[..]) else { continue };
-            // Only a root has a certificate under its own key.
-            if chain.members.has_left(user) && !self.fetch_certificates(Root(key), key).await?.paths.is_empty() {
+            if chain.members.has_left(user) && self.is_former_root(key).await? {
                 return Ok(false);
             }
         }

@@ -2,6 +2,7 @@
 //! request, and try the next node if the error's code allows it.
 
 use std::any::Any;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use crate::transport::config::ClientConfig;
 use crate::transport::event::EventBroadcaster;
 use crate::transport::failover::{Deadline, Failover};
 use crate::transport::hedge::AttemptResult;
+use crate::transport::journal::JournalChoice;
 use crate::transport::known_ends::KnownEnds;
 use crate::transport::link::{CallWatchdog, Link, run_until_deadline};
 use crate::transport::nodes::{Node, NodeDirectory, Target};
@@ -57,6 +59,9 @@ pub(crate) struct Core {
     /// State that higher layers of the SDK attach to the client, at most one value of each type.
     shared: Singletons,
     pub ends: Mutex<KnownEnds>,
+    pub journal: Mutex<JournalChoice>,
+    /// The cluster's history at the last sign-in: the time of its last restore, or 0.
+    pub history: AtomicU64,
     nodes: Mutex<NodeDirectory>,
     /// The last wall-clock time that a node reported: the monotonic time of the report, and milliseconds since the Unix
     /// epoch.
@@ -126,6 +131,8 @@ impl Core {
             events: EventBroadcaster::default(),
             vitals: ClientHealth::default(),
             shared: Singletons::default(),
+            journal: Mutex::default(),
+            history: AtomicU64::new(0),
             nodes: Mutex::new(nodes),
             reported_time: Mutex::default(),
         })
@@ -411,6 +418,7 @@ impl Core {
     /// Records that a call to a node has failed. The node is avoided for a while, unless other nodes would return the
     /// same error.
     pub fn note_failure(&self, address: &str, error: &Error) {
+        self.hand_in_if_closed(address, error);
         if error.code == ErrorCode::Draining {
             self.nodes().avoid_node(address, self.platform.now());
         }

@@ -1,15 +1,13 @@
 //! The ends of keys that a client knows. All its handles share them, and its key store keeps them between runs.
 
-use unibus_proto::ended::{End, EndedKeys, KeyId};
+use unibus_proto::ended::EndedKeys;
 
-/// The set of ended keys, with the state of its comparison with the nodes' set.
+/// The keys that have ended in any branch of the access log that the device has seen.
 #[derive(Default)]
 pub(crate) struct KnownEnds {
     keys: EndedKeys,
     /// The number of changes of `keys`. A list of readers that was verified before the last change is outdated.
     changes: u64,
-    /// The nodes' combined marks when their ends were last fetched.
-    pub fetched_marks: u64,
     /// True for a client that reads a backup, whose rooms were certified before the later ends.
     is_disabled: bool,
 }
@@ -33,16 +31,13 @@ impl KnownEnds {
     }
 
     pub fn merge(&mut self, other: &EndedKeys) {
-        self.changes += u64::from(!self.is_disabled && self.keys.merge(other));
+        self.update(|keys| keys.merge(other));
     }
 
-    pub fn insert(&mut self, id: KeyId, end: End) {
-        self.changes += u64::from(!self.is_disabled && self.keys.insert(id, end));
-    }
-
-    /// Returns whether nodes that report these combined marks may have an end that this set lacks.
-    pub fn may_lack(&self, marks: u64) -> bool {
-        let is_known = marks == 0 || marks == self.fetched_marks || self.is_disabled;
-        !is_known && marks != self.keys.marks().fold(0, |all, mark| all ^ mark)
+    /// Applies `change`, which returns whether it has changed the set, and returns the same.
+    pub fn update(&mut self, change: impl FnOnce(&mut EndedKeys) -> bool) -> bool {
+        let has_changed = !self.is_disabled && change(&mut self.keys);
+        self.changes += u64::from(has_changed);
+        has_changed
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod event;
 pub(crate) mod failover;
 pub(crate) mod flight;
 pub(crate) mod hedge;
+pub(crate) mod journal;
 pub(crate) mod known_ends;
 pub(crate) mod link;
 pub(crate) mod nodes;

@@ -172,7 +172,8 @@ impl Core {
             request = SignInRequest { claims: Some(self.sign_claims(&challenge)?), device_list: Some(list), bundles };
             answer = auth.sign_in(request).await.map_err(|status| Error::from(status).of_unlisted_device());
         }
-        let SignInResponse { token, topology, feature_level, .. } = answer?.into_inner();
+        let SignInResponse { token, topology, feature_level, history, .. } = answer?.into_inner();
+        self.history.store(history, Ordering::Relaxed);
         let is_for_operator = self.tokens.is_for_operator.load(Ordering::Relaxed);
         check_feature_level(feature_level, if is_for_operator { BASE_LEVEL } else { FEATURE_LEVEL })?;
         let topology = GetTopologyResponse::decode(topology).ok().filter(|topology| !topology.nodes.is_empty());
@@ -190,7 +191,7 @@ impl Core {
 
     /// Returns the cluster id in a challenge. Fails if it differs from the configured id, or from the first one that
     /// this client saw.
-    fn check_cluster_id(&self, challenge: &ChallengeResponse) -> Result<ClusterId, Error> {
+    pub fn check_cluster_id(&self, challenge: &ChallengeResponse) -> Result<ClusterId, Error> {
         let invalid = |error| Error::new(ErrorCode::Invalid, format!("challenge: {error}"));
         let found = ClusterId::from_bytes(&challenge.cluster_id).map_err(invalid)?;
         let expected = *self.cluster.get_or_init(|| found);

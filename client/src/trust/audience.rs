@@ -7,7 +7,7 @@ use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITEES_MAX, ROOM_MEMBERS_MAX};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AudienceMember, GetAudienceRequest, GetAudienceResponse, KeyringTerms};
-use unibus_trust::{Acquaintance, ReaderKey, ReplacedKey, ReportedMember, VerifiedDevices};
+use unibus_trust::{Acquaintance, ReaderKey, ReportedMember, VerifiedDevices};
 
 use super::acquaintance::list_pinned_users;
 use super::rooms::VerifiedRooms;
@@ -46,7 +46,7 @@ impl Verifier {
             let met = self.read(list_pinned_users).await?;
             let known = self.load_user_pins(&met).await?;
             let Some(mut answer) = self.fetch_audience(rooms, room).await? else { continue };
-            self.client.notice_key_ends(answer.roster.as_ref().map_or(0, |page| page.key_ends)).await?;
+            self.client.notice_access(answer.roster.as_ref().and_then(|page| page.access.as_ref())).await?;
             self.read_roster_from_page(rooms, room, answer.roster.take()).await?;
 
             let roster = &rooms[room];
@@ -98,7 +98,8 @@ impl Verifier {
         let known_end_changes = self.client.core.ends.lock().changes();
         let mut members = Vec::new();
         for (user, fingerprint) in rooms[room].readers() {
-            members.extend(self.verify_member_devices(room, shown.get(user.as_str()).copied(), user, fingerprint)?);
+            let member = shown.get(user.as_str()).copied();
+            members.extend(self.verify_member_devices(room, member, user, fingerprint).await?);
         }
         let mut admitted = self.select_trusted_member_devices(&rooms[room], known, members).await?;
         admitted.sort_by(|one, other| one.user.cmp(&other.user));
@@ -144,7 +145,7 @@ impl Verifier {
 
     /// Verifies the devices that a node has returned (`shown`) for a member of the signed roster. Returns `None` for a
     /// revoked user, and fails if the node has left the member out.
-    fn verify_member_devices(
+    async fn verify_member_devices(
         &self,
         room: RoomId,
         shown: Option<&AudienceMember>,
@@ -160,6 +161,6 @@ impl Verifier {
         };
         let cluster = self.client.cluster_id();
         let devices = VerifiedDevices::read_or_none(cluster, user, answer, self.client.core.platform.wall_ms())?;
-        Ok(ReportedMember::new(about, ReplacedKey::read(cluster, about), devices, fingerprint))
+        Ok(ReportedMember::new(about, self.client.find_key_replacement(about).await?, devices, fingerprint))
     }
 }

@@ -1,5 +1,6 @@
-//! Keeps the ends of keys in the key store, and withholds room keys from what has ended.
+//! Keeps the ends of keys and the access log's head in the key store, and withholds room keys from what has ended.
 
+use unibus_host::files::KnownHead;
 use unibus_host::warning::WarningCode;
 use unibus_proto::ended::{EndedKeys, KeyId};
 use unibus_proto::reason::phrase::NODE_LIES;
@@ -8,23 +9,53 @@ use unibus_trust::{Roster, VerifiedDevices, mutants};
 use super::own_changes::unsaved_removal_error;
 use super::verifier::Verifier;
 use crate::key_store::Records;
-use crate::{Error, ErrorCode, Reason};
+use crate::rpc::access::pin::AccessPin;
+use crate::{Client, Error, ErrorCode, Reason};
 
 const RECORD_NAME: &str = "ended-keys";
+const PIN_RECORD_NAME: &str = "access";
 
 /// Loads the ends that any program of this device has learnt.
 pub(crate) fn load_ended_keys(records: &Records<'_>) -> Result<EndedKeys, Error> {
     Ok(records.get(RECORD_NAME)?.unwrap_or_default())
 }
 
+pub(super) fn load_access_pin(records: &Records<'_>) -> Result<AccessPin, Error> {
+    Ok(records.get(PIN_RECORD_NAME)?.unwrap_or_default())
+}
+
+/// Merges the ends and the head that `client` knows into the stored ones.
+pub(super) fn save_known_access(records: &mut Records<'_>, client: &Client) -> Result<(), Error> {
+    // The head is taken first, so that it is never saved without the ends up to it.
+    let pin = client.access_pin();
+    let mut ends = load_ended_keys(records)?;
+    if ends.merge(&client.known_ends()) {
+        records.put(RECORD_NAME, &ends);
+    }
+    let stored = load_access_pin(records)?;
+    let merged = stored.clone().merged(pin);
+    if merged != stored {
+        records.put(PIN_RECORD_NAME, &merged);
+    }
+    Ok(())
+}
+
 impl Verifier {
-    /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
+    /// Reads the access log up to its end, and returns all ends that this device knows.
     pub(crate) async fn ended_keys(&self) -> Result<EndedKeys, Error> {
-        self.client.find_root().await?;
-        self.exchange_ends().await?;
-        self.client.cluster_root().await?;
+        if self.client.find_root().await?.is_some() {
+            self.client.access_log().await?;
+        }
         self.exchange_ends().await?;
         Ok(self.client.known_ends())
+    }
+
+    /// Reads the access log up to its end, and returns its head, for new credentials.
+    pub(crate) async fn access_head(&self) -> Result<Option<KnownHead>, Error> {
+        if self.client.find_root().await?.is_some() {
+            self.client.current_log().await?;
+        }
+        Ok(self.client.known_head())
     }
 
     /// Gives the client the ends in the key store, and returns them. Fails if the store cannot be read.
@@ -44,7 +75,8 @@ impl Verifier {
     /// Saves the ends that this device has signed or learnt. Fails unless they [last](Self::check_removals_last).
     pub(crate) async fn save_ends(&self) -> Result<(), Error> {
         let saved = async {
-            self.exchange_ends().await?;
+            self.load_ends().await?;
+            self.change(|records| save_known_access(records, &self.client)).await?;
             self.check_removals_last().await
         };
         saved.await.map_err(|error| unsaved_removal_error(error, "repeat the change"))
@@ -60,24 +92,25 @@ impl Verifier {
         if !is_stored_behind {
             return Ok(());
         }
-        self.change(|records| {
-            stored.merge(&load_ended_keys(records)?);
-            records.put(RECORD_NAME, &stored);
-            Ok(())
-        })
-        .await
+        self.change(|records| save_known_access(records, &self.client)).await
     }
 
-    /// Fails if somebody has joined a room with an invitation that an admin has withdrawn. Only a node that helps the
-    /// token's holder shows such a roster.
-    pub(crate) fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
-        if !roster.has_withdrawn_invitation(|key| self.client.has_ended(key)) {
+    /// Fails if a current member has joined a room with an invitation that an admin has withdrawn, or that another key has
+    /// accepted. Only a node that helps the token's holder shows such a roster.
+    pub(crate) async fn check_invitations_unended(&self, roster: &Roster) -> Result<(), Error> {
+        if self.client.reads_backup() || roster.member_by_spent_invitation(|_, _| true).is_none() {
             return Ok(());
         }
+        let log = self.client.known_log().await?;
+        let is_spent = |invitation: &[u8; 32], key: &[u8; 32]| {
+            self.client.has_ended(KeyId::of(invitation)) || log.is_invitation_spent(invitation, key)
+        };
+        let Some(user) = roster.member_by_spent_invitation(is_spent) else { return Ok(()) };
+        let subject = roster.subject();
         let message = format!(
-            "{}: in the room's roster, somebody has joined with an invitation that was withdrawn. This means that {NODE_LIES} (it \
-             is faulty or compromised), so nothing was sent; use another node, and tell the cluster's admins",
-            roster.subject()
+            "{subject}: in the room's roster, {user} has joined with an invitation that was withdrawn or used up. This \
+             means that {NODE_LIES} (it is faulty or compromised), so nothing was sent; use another node, and tell the \
+             cluster's admins. An admin of the room can run: unibusctl room member remove {subject} {user}"
         );
         Err(Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies))
     }
@@ -97,7 +130,7 @@ impl Verifier {
         let id = KeyId::of(&devices.fingerprint);
         if self.client.end_of(id).is_some_and(|end| end.ends_access() && !end.is_permanent()) {
             // The user may have been reinstated a moment ago.
-            Box::pin(self.client.fetch_key_ends(self.client.root().await?)).await?;
+            self.client.access_log().await?;
         }
         let Some(end) = self.client.end_of(id).filter(|end| end.ends_access()) else { return Ok(true) };
         let user = &devices.user;

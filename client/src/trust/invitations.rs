@@ -8,17 +8,17 @@ use unibus_host::files::{InvitationToken, Root};
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::{INVITATION_LIFETIME_MAX, INVITATION_ROOMS_MAX};
-use unibus_proto::reason::phrase::{INVITATION_PENDING, NODE_LIES};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{ActorProof, Invitation, Room, RoomInvitation, RoomRole, Signed, UserCertificate};
-use unibus_trust::{Roster, verify_acceptance, verify_invitation};
+use unibus_proto::v1::journal_gift::{self, Gift};
+use unibus_proto::v1::{AccessInvite, ActorProof, Invitation, Room, RoomInvitation, RoomRole, Signed};
+use unibus_trust::{Roster, verify_invitation};
 
 use super::file::Trust;
 use super::rooms::VerifiedRooms;
 use super::verifier::{LookupPurpose, Verifier};
-use crate::admin::certify::unsigned_certificate;
-use crate::rpc::certificates::root_bytes;
+use crate::rpc::root::root_bytes;
 use crate::{Error, ErrorCode, Reason};
 
 /// The options of a new invitation.
@@ -52,11 +52,6 @@ pub struct Joined {
     pub root: Option<Root>,
 }
 
-/// Returns the name of the record that holds the public key of this device's invitation for `user`.
-fn invitation_record_name(user: &Handle) -> String {
-    format!("invited/{user}")
-}
-
 fn node_lie_error(what: &str) -> Error {
     let message = format!(
         "{what}. This means that {NODE_LIES} (it is faulty or compromised); use another node, and tell the cluster's \
@@ -81,6 +76,7 @@ impl Verifier {
             actor_user: identity.handle.to_string(),
             rooms: Vec::new(),
             root: root_bytes(Some(self.client.root().await?)),
+            access: self.client.known_head().map(Into::into),
         };
         for (subject, role) in &terms.rooms {
             let room = RoomInvitation {
@@ -93,13 +89,15 @@ impl Verifier {
             };
             invitation.rooms.push(Signed::sign(cluster, &room, &[&identity.device_key]));
         }
-        let replaced = self.fetch_open_invitation_key(&token.user).await?.filter(|replaced| replaced[..] != key);
-        self.client.create_invitation(Signed::sign(cluster, &invitation, &[&identity.device_key, &token.key])).await?;
-        self.put(&invitation_record_name(&token.user), &key).await?;
-        let certificate = UserCertificate { is_invitation: true, ..unsigned_certificate(&token.user, sha256(&key)) };
-        self.client.certify_change(certificate).await?;
-        self.end_invitation(&token.user, replaced).await?;
-
+        let signed = Signed::sign(cluster, &invitation, &[&identity.device_key, &token.key]);
+        let key_fingerprint = sha256(&key).to_vec().into();
+        let change = AccessInvite { user: invitation.user, key_fingerprint, expires_ms: invitation.expires_ms };
+        self.client.create_invitation(signed, change).await?;
+        for (subject, role) in &terms.rooms {
+            let invited =
+                journal_gift::Invitation { key_fingerprint: sha256(&key).to_vec().into(), role: (*role).into() };
+            self.client.journal_gifts(subject, vec![(token.user.to_string(), Gift::Invitation(invited))]).await;
+        }
         Ok(invitation.expires_ms)
     }
 
@@ -150,76 +148,27 @@ impl Verifier {
         })
     }
 
-    /// Returns the key of a user's unused invitation, if there is one.
-    async fn fetch_open_invitation_key(&self, user: &Handle) -> Result<Option<Bytes>, Error> {
-        let stored = match self.client.fetch_invitation(user).await {
-            Err(error) if error.code == ErrorCode::UserNotFound => return Ok(None),
-            answer => answer?.invitation.unwrap_or_default(),
-        };
-        let signed = stored.invitation.filter(|_| stored.acceptance.is_none()).unwrap_or_default();
-        let verified = verify_invitation(self.client.cluster_id(), &signed, &stored.actor.unwrap_or_default()).ok();
-        Ok(verified.map(|(it, _)| it).filter(|it| it.user == user.as_str()).map(|it| it.invitation_key))
-    }
-
-    async fn end_invitation(&self, user: &Handle, key: Option<Bytes>) -> Result<(), Error> {
-        let Some(key) = key else { return Ok(()) };
-        Box::pin(self.client.end_invitation_key(user, &key)).await.map_err(Error::after_partial_effect)?;
-        self.exchange_ends().await
-    }
-
-    /// Deletes the unused invitation of a user.
+    /// Ends the unused invitation of a user.
     pub(crate) async fn withdraw_invitation(&self, user: &Handle) -> Result<(), Error> {
-        let key = self.fetch_open_invitation_key(user).await?;
-        let withdrawn = self.client.withdraw_invitation(user).await;
-        // Another admin may have withdrawn it, and this device must not wait for its acceptance for ever.
-        if withdrawn.as_ref().map_or_else(|error| error.code == ErrorCode::UserNotFound, |()| true) {
-            self.change(|records| {
-                records.remove(&invitation_record_name(user));
-                Ok(())
-            })
-            .await?;
-        }
-        withdrawn?;
-        self.end_invitation(user, key).await?;
+        Box::pin(self.client.withdraw_invitation(user)).await?;
         self.save_ends().await
     }
 
     /// Returns the fingerprint of the key under which `user` is added to a room. The key must be verified on this
-    /// device, certified, or invited by this device, or else the error is `FORBIDDEN`. A key that the device has merely met
+    /// device or certified, or else the error is `FORBIDDEN`. A key that the device has merely met
     /// in a room does not count.
     pub(crate) async fn fingerprint_of(&self, user: &Handle) -> Result<[u8; 32], Error> {
         self.client.root().await?;
         if *user == self.client.identity().handle {
             return Ok(sha256(self.client.identity().user_key.as_bytes()));
         }
+        self.client.known_log().await?;
         self.exchange_ends().await?;
         let is_unended = |key: &[u8; 32]| !self.client.end_of(KeyId::of(key)).is_some_and(End::is_permanent);
         if let Some(compared) = self.compared_key(user).await?.filter(is_unended) {
             return Ok(compared);
         }
-        match Box::pin(self.fetch_certified_fingerprint(user)).await {
-            Err(error) if error.has(Reason::NotCertified) => self.fetch_invitee_fingerprint(user).await?.ok_or(error),
-            certified => certified,
-        }
-    }
-
-    /// Returns the fingerprint of the user key that has accepted this device's invitation of `user`. Returns `None` if
-    /// this device has not invited the user.
-    async fn fetch_invitee_fingerprint(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
-        let Some(key) = self.read(|records| records.get::<[u8; 32]>(&invitation_record_name(user))).await? else {
-            return Ok(None);
-        };
-        let signed = self.client.fetch_invitation(user).await?.invitation.and_then(|stored| stored.acceptance);
-        let accepted =
-            verify_acceptance(self.client.cluster_id(), &signed.unwrap_or_default(), user.as_str(), &sha256(&key));
-        accepted.map(Some).map_err(|_| {
-            let message = format!(
-                "{user} {INVITATION_PENDING} that this device made, so the key that the nodes report is not \
-                 trusted. If {user} has become a user in another way, ask for their device id and run: unibusctl device \
-                 verify ID {user}"
-            );
-            Error::new(ErrorCode::Forbidden, message).because(Reason::InvitationPending)
-        })
+        Box::pin(self.fetch_certified_fingerprint(user)).await
     }
 
     /// Fetches the invitation of a token, and verifies that the token's key has signed it. Returns it with the proof of

@@ -7,7 +7,7 @@ use unibus_host::files::PublicCard;
 use unibus_host::warning::WarningCode;
 use unibus_proto::ended::{End, KeyId};
 use unibus_proto::id::{DeviceId, Handle};
-use unibus_proto::reason::phrase::{NODE_LIES, NOT_CERTIFIED};
+use unibus_proto::reason::phrase::NODE_LIES;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::User;
 use unibus_trust::{Acquaintance, ReplacedKey, VerifiedDevices};
@@ -85,7 +85,7 @@ impl Verifier {
         Ok(unproven == Some(key) && self.compared_key(user).await? != Some(key))
     }
 
-    /// Returns the fingerprint of a user's certified key. A node can hide the end of a replaced key, so a key that
+    /// Returns the fingerprint of a user's certified key. A node can show an outdated log, so a key that
     /// differs from the one that this device knows is accepted only if an admin has signed the change, or the known
     /// key's end.
     pub(crate) async fn fetch_certified_fingerprint(&self, user: &Handle) -> Result<[u8; 32], Error> {
@@ -101,32 +101,6 @@ impl Verifier {
             Some(change) if change.fingerprint == fingerprint && change.at_ms >= seen_ms => Ok(fingerprint),
             _ => Err(compared_key_mismatch_error(user)),
         }
-    }
-
-    /// Returns whether the replacement of a user's key was signed by a certified cluster admin.
-    async fn is_signed_by_admin(&self, change: &ReplacedKey) -> Result<bool, Error> {
-        let Ok(admin) = change.by.parse() else { return Ok(false) };
-        let certified = self.client.certified(&admin, change.by_fingerprint).await?;
-        Ok(certified.is_some_and(|certified| certified.is_admin))
-    }
-
-    /// Fails if `change` would replace a user key that this device knows, unless a certified admin has signed the
-    /// change or the new key has a certificate. The second case covers a change that a former root of trust has signed:
-    /// that signature no longer counts, but the new root certifies the key again.
-    async fn check_key_replacement(&self, user: &Handle, change: &ReplacedKey) -> Result<(), Error> {
-        let replaces = self.known(user).await?.is_some_and(|known| known.fingerprint != change.fingerprint);
-        if !replaces
-            || self.is_signed_by_admin(change).await?
-            || self.client.certified(user, change.fingerprint).await?.is_some()
-        {
-            return Ok(());
-        }
-        let by = &change.by;
-        let message = format!(
-            "devices of {user}: their key was replaced by {by}, who {NOT_CERTIFIED} as an admin; nothing was sent. If the \
-             key is genuine, a certified admin must run `unibusctl trust init`, and otherwise `unibusctl user rekey {user}`"
-        );
-        Err(self.client.not_certified_error(message).await)
     }
 
     /// Fetches a user's devices, and verifies them against the user's signature. Returns `None` if the user has no
@@ -163,13 +137,10 @@ impl Verifier {
         replaced: Option<&ReplacedKey>,
     ) -> Result<(), Error> {
         let mut changed = Vec::new();
+        let mut lists = Vec::new();
         for devices in users {
             let before = known.get(&devices.user);
             let is_replaced = replaced.is_some_and(|replaced| replaced.fingerprint == devices.fingerprint);
-            let is_new_key = before.is_none_or(|before| before.fingerprint != devices.fingerprint);
-            if let Some(change) = replaced.filter(|_| is_replaced && is_new_key) {
-                Box::pin(self.check_key_replacement(&devices.user, change)).await?;
-            }
             let is_comparable = |before: &Acquaintance| before.fingerprint == devices.fingerprint || !is_replaced;
             let now_ms = self.client.core.platform.wall_ms();
             let in_trust_file = self.shared.trust.user(&devices.user).filter(is_comparable);
@@ -191,9 +162,9 @@ impl Verifier {
                 }
             };
             let person = person.confirm_in_history(self.shared.history.load(Ordering::Relaxed));
-            let revived = person.exclude_ended(devices);
-            self.report_lost_device_ends(&devices.user, revived);
+            person.exclude_ended(devices);
             if before != Some(&person) {
+                lists.extend(self.list_for_journal(devices));
                 changed.push((&devices.user, person, is_replaced));
             }
         }
@@ -201,6 +172,7 @@ impl Verifier {
             return Ok(());
         }
 
+        self.client.note_in_journal(unibus_proto::v1::Journal { devices: lists, ..<_>::default() }).await;
         let uncompared = self.change(|records| {
             let mut uncompared = Vec::new();
             for (user, person, is_replaced) in changed {
@@ -231,29 +203,14 @@ impl Verifier {
         Ok(())
     }
 
-    /// Saves that a user's key was replaced, and returns that change. Returns `None` if the signature is suspect: this
-    /// device remembers a different key for the signing admin, and that admin's key was never replaced.
-    /// [`replaced_keys`](Self::replaced_keys) lists the change until a person verifies one of the user's devices.
-    pub(crate) async fn record_key_replacement(
-        &self,
-        user: &Handle,
-        replaced: ReplacedKey,
-    ) -> Result<Option<ReplacedKey>, Error> {
+    /// Saves that a user's key was replaced. [`replaced_keys`](Self::replaced_keys) lists the change until a person
+    /// verifies one of the user's devices.
+    pub(crate) async fn record_key_replacement(&self, user: &Handle, replaced: &ReplacedKey) -> Result<(), Error> {
         let place = format!("{REPLACED_KEY_PREFIX}{user}");
-        if self.read(|records| records.get::<ReplacedKey>(&place)).await?.as_ref() == Some(&replaced) {
-            return Ok(Some(replaced));
+        if self.read(|records| records.get::<ReplacedKey>(&place)).await?.as_ref() == Some(replaced) {
+            return Ok(());
         }
-        let Ok(admin) = replaced.by.parse::<Handle>() else { return Ok(None) };
-        let known = self.load_user_pins([&admin]).await?.remove(&admin);
-        if known.is_some_and(|known| known.fingerprint != replaced.by_fingerprint) {
-            // The admin's own key may have been replaced since.
-            let admin = self.client.user(&admin).await?;
-            if ReplacedKey::read(self.client.cluster_id(), &admin).is_none() {
-                return Ok(None);
-            }
-        }
-        self.put(&place, &replaced).await?;
-        Ok(Some(replaced))
+        self.put(&place, replaced).await
     }
 
     /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has
@@ -282,17 +239,10 @@ impl Verifier {
         .await
     }
 
-    /// Fetches the last change of a user's key, if a certified admin has signed one.
+    /// Fetches the last change of a user's key, if the access log confirms one.
     pub(crate) async fn replaced_key(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
-        let Some(change) = self.fetch_signed_key_replacement(user).await? else { return Ok(None) };
-        Ok(Box::pin(self.is_signed_by_admin(&change)).await?.then_some(change))
-    }
-
-    /// Fetches the last change of a user's key, without checking that its signer is an admin.
-    /// [`check_and_pin_users`](Self::check_and_pin_users) checks that.
-    pub(crate) async fn fetch_signed_key_replacement(&self, user: &Handle) -> Result<Option<ReplacedKey>, Error> {
-        let user = User { handle: user.to_string(), ..self.client.user(user).await? };
-        Ok(ReplacedKey::read(self.client.cluster_id(), &user))
+        let about = User { handle: user.to_string(), ..self.client.user(user).await? };
+        self.client.find_key_replacement(&about).await
     }
 
     /// Returns whether a guest's key is certified. A failed lookup counts as no, so that the message is still

@@ -278,7 +278,7 @@ impl Verifier {
         let Some(subject) = subject else { return Ok(false) };
         self.exchange_ends().await?;
         let creation = Box::pin(self.client.room_creation(&subject, room)).await?;
-        Ok(creation.standing.has_own_certificate && creation.is_entitled && roster.creation() == Some(creation.hash))
+        Ok(creation.standing.is_listed && creation.is_entitled && roster.creation() == Some(creation.hash))
     }
 
     /// Reads and verifies the current roster of a room. Returns `None` if the nodes show no roster, or an invalid one.
@@ -354,7 +354,7 @@ impl Verifier {
             self.check_and_pin_users(
                 &known,
                 std::slice::from_mut(&mut devices),
-                self.fetch_signed_key_replacement(user).await?.as_ref(),
+                self.replaced_key(user).await?.as_ref(),
             )
             .await?;
             match self.compared_key(user).await?.filter(|compared| *compared != devices.fingerprint) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::v1::{DeviceBundle, DeviceName};
-use unibus_trust::{Acquaintance, MemberKey, ReplacedKey, ReportedMember, Roster, VerifiedDevices};
+use unibus_trust::{Acquaintance, MemberKey, ReportedMember, Roster, VerifiedDevices};
 
 use super::rooms::VerifiedRooms;
 use super::verifier::Verifier;
@@ -58,11 +58,6 @@ impl Verifier {
     ) -> Result<Vec<VerifiedDevices>, Error> {
         let mut unended = Vec::new();
         for mut member in members {
-            // A device with a signed end is dropped in silence below, so a lost revocation must be reported first.
-            if let Some(pin) = known.get(&member.devices.user) {
-                let revived = pin.exclude_ended(&mut member.devices);
-                self.report_lost_device_ends(&member.devices.user, revived);
-            }
             if self.drop_ended_devices(roster, &mut member.devices).await? {
                 unended.push(member);
             }
@@ -77,13 +72,10 @@ impl Verifier {
             let (MemberKey::Readmitted(change) | MemberKey::Replaced(change)) = &key else {
                 return Err(key_mismatch_error(&devices.user));
             };
-            let replaced = self.record_key_replacement(&devices.user, change.clone()).await?;
+            self.record_key_replacement(&devices.user, change).await?;
             if matches!(key, MemberKey::Readmitted(_)) {
-                self.check_and_pin_users(known, std::slice::from_mut(&mut devices), replaced.as_ref()).await?;
+                self.check_and_pin_users(known, std::slice::from_mut(&mut devices), Some(change)).await?;
                 admitted.push(devices);
-            } else if replaced.is_none() {
-                // The signer of the change is suspect, so nothing explains the other key.
-                return Err(key_mismatch_error(&devices.user));
             } else if devices.user == self.client.identity().handle {
                 let room = roster.subject();
                 let message = format!(
@@ -149,7 +141,7 @@ impl Verifier {
     ) -> Result<Option<ReportedMember>, Error> {
         let (about, devices) =
             futures::future::try_join(self.client.user(&user), self.fetch_verified_devices(&user)).await?;
-        let replaced = ReplacedKey::read(self.client.cluster_id(), &about);
+        let replaced = self.client.find_key_replacement(&about).await?;
         let devices = match (devices, &replaced) {
             (Some(devices), _) => devices,
             // Nobody has signed in with the new key yet. The others are shown the change all the same.

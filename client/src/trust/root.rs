@@ -1,16 +1,19 @@
-//! Keeps the root that a device has adopted in its key store.
+//! Keeps the root that a device has adopted, and its place in the access log, in its key store.
 
 use futures::future::BoxFuture;
 use unibus_host::files::Root;
+use unibus_proto::ended::EndedKeys;
 use unibus_proto::id::ClusterId;
 
+use super::ended::{load_access_pin, load_ended_keys, save_known_access};
 use crate::key_store::{KeyStore, Store};
-use crate::rpc::root::RootStore;
+use crate::rpc::access::pin::AccessPin;
+use crate::rpc::root::TrustStore;
 use crate::{Client, Error};
 
 const RECORD_NAME: &str = "root";
 
-impl RootStore for KeyStore {
+impl TrustStore for KeyStore {
     fn load<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<Option<Root>, Error>> {
         Box::pin(async move {
             let store = open_store(self, client).await?;
@@ -30,6 +33,31 @@ impl RootStore for KeyStore {
                 Ok(Root(kept))
             });
             kept.await
+        })
+    }
+
+    fn load_access<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(AccessPin, EndedKeys), Error>> {
+        Box::pin(async move {
+            let store = open_store(self, client).await?;
+            store.check_visible()?;
+            if !store.exists() {
+                return Ok(Default::default());
+            }
+            store
+                .read(&client.core.platform, |records| Ok((load_access_pin(records)?, load_ended_keys(records)?)))
+                .await
+        })
+    }
+
+    fn keep_access<'a>(&'a self, client: &'a Client) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            if !self.has_directory() {
+                return Ok(());
+            }
+            open_store(self, client)
+                .await?
+                .change(&client.core.platform, |records| save_known_access(records, client))
+                .await
         })
     }
 }

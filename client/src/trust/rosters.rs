@@ -40,7 +40,6 @@ impl Verifier {
         check_pinned_creation(&seen, room, &roster)?;
         let members = roster.members().into_iter().map(|(user, _)| user).collect();
         roster.merge_ended_memberships(&seen.ended);
-        self.report_lost_removals(room, &roster);
         let lacks_changes = seen.is_ahead_of(&roster) || !roster.excluded().is_empty();
         Ok(lacks_changes.then(|| RestoredRoster { members, room, anchor: roster.anchor() }))
     }
@@ -169,7 +168,8 @@ impl Verifier {
         self.check_accepted_creation(room, &roster)?;
         let (mut seen, ended) = self.read(|records| Ok((load_pins(records, room)?, load_ended_keys(records)?))).await?;
         self.exchange_loaded_ends(ended).await?;
-        self.check_invitations_unended(&roster)?;
+        Box::pin(self.check_invitations_unended(&roster)).await?;
+        let mut losses = roster.take_losses();
         let mut read_in = None;
         loop {
             let found = self.judge_roster(room, &mut roster, &seen).await?;
@@ -180,6 +180,8 @@ impl Verifier {
             if is_set_back || found == seen {
                 break;
             }
+            // The journal comes first, because nothing is recorded once the pins know it.
+            self.journal_seen_losses(&roster, std::mem::take(&mut losses)).await;
             let saved = self.change(|records| save_pins_if_unchanged(records, room, &seen, &found)).await?;
             self.shared.roster_save_count.fetch_add(1, Ordering::Relaxed);
             if saved == seen {
@@ -195,7 +197,7 @@ impl Verifier {
         if let Some(history) = read_in {
             self.report_cut(room, &rooms[room], history).await;
         }
-        self.report_lost_removals(room, &rooms[room]);
+        self.spawn_repeat_of_own_losses();
         Ok(())
     }
 
@@ -259,8 +261,7 @@ fn lost_change_error(subject: &str) -> Error {
         "{subject}: the room's membership history (roster) on the node lacks a change that this device has seen \
          before, such as a member's removal, so nothing was sent. Either {NODE_LIES} (it is faulty or compromised), or \
          the cluster has lost data and no signed notice says so. Ask an admin of the cluster. If they confirm a \
-         restore, they can sign its notice with `unibusctl cert sign-restore`. After a restore or a rollback of all \
-         disks, you can also run: unibusctl room accept-restore {subject}"
+         restore or a rollback of all disks, run: unibusctl room accept-restore {subject}"
     );
     Error::new(ErrorCode::Corrupt, message).because(Reason::NodeLies)
 }

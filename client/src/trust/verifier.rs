@@ -60,7 +60,11 @@ pub(super) struct SharedByClones {
 impl Verifier {
     /// Creates a verifier. Nothing is sent or written yet.
     pub(crate) fn new(client: Client, keys: KeyStore, trust: Trust, observer: Arc<dyn RosterObserver>) -> Self {
-        let client = client.keeping_root_in(keys.clone());
+        let client = client.keeping_trust_in(keys.clone());
+        // A store in memory may serve only one step of a program that has its journal on disk.
+        if keys.has_directory() {
+            client.core.journal.lock().follow_key_store(keys.dir());
+        }
         let shared = SharedByClones {
             keys,
             store: OnceLock::new(),

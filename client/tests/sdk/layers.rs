@@ -5,8 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// From the bottom up.
-const LAYERS: [&str; 19] = [
+const LAYERS: [&str; 21] = [
     "error",
+    "journal",
     "transport",
     "message",
     "rpc",
@@ -22,6 +23,7 @@ const LAYERS: [&str; 19] = [
     "work",
     "request",
     "rooms",
+    "opening",
     "close",
     "credentials",
     "internal",

@@ -15,7 +15,7 @@ const SECOND: Root = Root([2; 32]);
 
 fn report_root(cluster: &Cluster, root: Root) {
     cluster.lock().root =
-        Some(ClusterRoot { user: "recovery".into(), fingerprint: root.0.to_vec().into(), key_ends: 0 });
+        Some(ClusterRoot { user: "recovery".into(), fingerprint: root.0.to_vec().into(), ..ClusterRoot::default() });
 }
 
 /// Starts a program of Alice's device, whose credentials have `root`.
@@ -158,16 +158,13 @@ async fn a_node_that_hides_the_root_for_a_moment_gets_no_uncertified_key_signed(
 }
 
 #[tokio::test(start_paused = true)]
-async fn ends_that_cannot_be_fetched_fail_the_check_of_a_key() {
+async fn a_log_that_cannot_be_fetched_fails_the_check_of_a_key() {
     let cluster = Cluster::new();
     let client = cluster.client().await;
     report_root(&cluster, FIRST);
     assert!(client.certified(&alice().handle, [3; 32]).await.unwrap().is_none());
 
-    cluster.lock().root.as_mut().unwrap().key_ends = 7;
+    cluster.lock().refuses_access_reads = true;
 
-    assert_eq!(
-        client.certified(&alice().handle, [3; 32]).await.err().map(|error| error.code),
-        Some(ErrorCode::Invalid)
-    );
+    assert_eq!(client.certified(&alice().handle, [3; 32]).await.unwrap_err().code, ErrorCode::Invalid);
 }

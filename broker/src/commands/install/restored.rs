@@ -50,7 +50,7 @@ pub(super) fn add_missing_profile(list: &HostList, out: &Path) -> Result<(), Str
 
 /// Opens the closed cluster with `unibusctl trust open`, which asks the operator.
 pub(super) fn open(ctl: &Ctl, args: &Install) -> Result<Completion, String> {
-    eprintln!("the cluster is closed after a restore or a recovery; opening it with `unibusctl trust open`");
+    eprintln!("the cluster was restored or recovered, and is still closed; opening it with `unibusctl trust open`");
     let opened = ctl.run_in_terminal(&["trust", "open", "--plan", &args.out.to_string_lossy()], args.yes);
     opened.map_err(|why| {
         format!(

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-use super::{FileError, Identity, Root, identity, write_new_file};
+use super::{FileError, Identity, KnownHead, Root, identity, write_new_file};
 use unibus_proto::ended::EndedKeys;
 use unibus_proto::signed::sha256;
 
@@ -25,7 +25,7 @@ const CHECKSUM_BYTES: usize = 4;
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct CredentialBundle {
-    /// The identity to sign in with, its [root](Identity::root), and the keys that are known to have ended.
+    /// The identity to sign in with, its [root](Identity::root), and its head of the access log.
     pub identity: Identity,
     /// PEM certificate of the authority that must have signed the nodes' certificates.
     pub ca: String,
@@ -46,7 +46,10 @@ struct BundleJson {
     trust: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     root: Option<String>,
-    #[serde(default, skip_serializing_if = "EndedKeys::is_empty")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    access: Option<KnownHead>,
+    /// Only in bundles of version 0.4.
+    #[serde(default, skip_serializing)]
     ended_keys: EndedKeys,
 }
 
@@ -95,7 +98,7 @@ impl CredentialBundle {
         let root = content.root.as_deref().map(str::parse::<Root>).transpose().map_err(|why| malformed(&why))?;
         let identity = Identity::parse(source, &content.identity, || None)?;
         Ok(Self {
-            identity: identity.with_root(root).with_ended_keys(&content.ended_keys),
+            identity: identity.with_root(root).with_access_head(content.access).with_ended_keys(&content.ended_keys),
             ca: std::mem::take(&mut content.ca),
             nodes: std::mem::take(&mut content.nodes),
             trust: content.trust.take(),
@@ -115,7 +118,8 @@ impl CredentialBundle {
             nodes: self.nodes.clone(),
             trust: self.trust.clone(),
             root: self.identity.root().map(|root| root.to_string()),
-            ended_keys: self.identity.ended_keys().clone(),
+            access: self.identity.access_head(),
+            ended_keys: EndedKeys::default(),
         };
         let json = Zeroizing::new(serde_json::to_vec(&content).expect("strings always serialize"));
         let bytes = Zeroizing::new([&json[..], &sha256(&json)[..CHECKSUM_BYTES]].concat());

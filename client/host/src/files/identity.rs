@@ -10,6 +10,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
+use super::head::KnownHead;
 use super::{
     FileError, PublicCard, Root, parse_json_file, read_text_file, replace_private_file, sealed, to_json, write_new_file,
 };
@@ -43,6 +44,7 @@ pub struct Identity {
     curve25519_secret: Zeroizing<[u8; 32]>,
     proof: Proof,
     root: Option<Root>,
+    access_head: Option<KnownHead>,
     ended_keys: EndedKeys,
 }
 
@@ -138,6 +140,7 @@ impl Identity {
             curve25519_secret: random_secret(&mut fill),
             proof: Proof::Key(user),
             root: None,
+            access_head: None,
             ended_keys: EndedKeys::default(),
         }
     }
@@ -174,13 +177,27 @@ impl Identity {
         Self { root, ..self }
     }
 
-    /// Returns the keys that had ended when this identity's credential bundle was written.
+    /// Returns the head of the access log that was known when these credentials were made.
+    #[doc(hidden)]
+    pub fn access_head(&self) -> Option<KnownHead> {
+        self.access_head
+    }
+
+    /// Sets the head of the access log. A credential bundle stores it, but an identity file does not: see
+    /// [`KnownHead::save_beside`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_access_head(self, access_head: Option<KnownHead>) -> Self {
+        Self { access_head, ..self }
+    }
+
+    /// Returns the ended keys that a credential bundle of version 0.4 lists.
     #[doc(hidden)]
     pub fn ended_keys(&self) -> &EndedKeys {
         &self.ended_keys
     }
 
-    /// Adds keys that have ended. A credential bundle stores them, but an identity file does not.
+    /// Adds keys that have ended. No file stores them.
     #[doc(hidden)]
     #[must_use]
     pub fn with_ended_keys(mut self, ended: &EndedKeys) -> Self {
@@ -196,7 +213,7 @@ impl Identity {
         }
     }
 
-    /// Reads an identity file and the `.root` file next to it. Fails if the identity is encrypted with a passphrase, or
+    /// Reads an identity file and the `.root` and `.access` files next to it. Fails if the identity is encrypted with a passphrase, or
     /// if other users may read it.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         Self::load_with(path, || None)
@@ -205,7 +222,7 @@ impl Identity {
     /// Like [`load`](Self::load), but calls `passphrase` if the file is encrypted.
     pub fn load_with(path: &Path, passphrase: impl FnOnce() -> Option<Zeroizing<String>>) -> Result<Self, FileError> {
         let identity = Self::parse(path, &read_text_file(path, true)?, passphrase)?;
-        Ok(identity.with_root(Root::load_beside(path)?))
+        Ok(identity.with_root(Root::load_beside(path)?).with_access_head(KnownHead::load_beside(path)?))
     }
 
     /// Parses the text of an identity file, and calls `passphrase` if the text is encrypted. `path` is used only in
@@ -254,6 +271,7 @@ impl Identity {
             curve25519_secret: key("curve25519_key", &file.curve25519_key)?,
             proof,
             root: None,
+            access_head: None,
             ended_keys: EndedKeys::default(),
         })
     }

@@ -127,6 +127,21 @@ fn a_bundle_is_read_as_people_store_it() {
 }
 
 #[test]
+fn bundles_and_identity_files_keep_their_head_of_the_access_log() {
+    let head = KnownHead { height: 10_000, hash: [7; 32], learnt_ms: 5, history: 3 };
+    let bundle = CredentialBundle::new(identity().with_access_head(Some(head)), String::new(), Vec::new());
+    let parsed = CredentialBundle::parse(Path::new("bundle"), &bundle.to_text()).unwrap();
+    assert_eq!(parsed.identity.access_head(), Some(head));
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("alice.id");
+    identity().save(&path).unwrap();
+    assert_eq!(Identity::load(&path).unwrap().access_head(), None);
+    head.save_beside(&path).unwrap();
+    assert_eq!(Identity::load(&path).unwrap().access_head(), Some(head));
+}
+
+#[test]
 fn a_damaged_bundle_is_refused_without_being_quoted() {
     let line = bundle_line();
     let other_digit = if &line[300..301] == "A" { "B" } else { "A" };

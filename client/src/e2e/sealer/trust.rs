@@ -2,7 +2,7 @@
 //!
 //! [`Verifier`]: crate::trust::verifier::Verifier
 
-use unibus_host::files::{InvitationToken, PublicCard, Root};
+use unibus_host::files::{InvitationToken, KnownHead, PublicCard, Root};
 use unibus_macros::compiled_once;
 use unibus_proto::ended::EndedKeys;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
@@ -13,6 +13,7 @@ use unibus_trust::{Acquaintance, ReplacedKey};
 use super::Sealer;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::key_store::Records;
+use crate::rpc::access::pin::AccessPin;
 use crate::trust::file::Trust;
 use crate::trust::invitations::{InvitationTerms, Joined};
 use crate::trust::readers::RoomReader;
@@ -62,7 +63,7 @@ impl Sealer {
     }
 
     /// Returns the fingerprint of the key under which `user` is added to a room. The key must be verified on this
-    /// device, certified, or invited by this device, or else the error is `FORBIDDEN`.
+    /// device or certified, or else the error is `FORBIDDEN`.
     #[doc(hidden)]
     pub async fn fingerprint_of(&self, user: &Handle) -> Result<[u8; 32], Error> {
         self.verifier.fingerprint_of(user).await
@@ -73,7 +74,13 @@ impl Sealer {
         self.verifier.withdraw_invitation(user).await
     }
 
-    /// Fetches the newest ends, and returns all that this device knows, for a credential bundle.
+    /// Reads the access log up to its end, and returns its head, for new credentials.
+    #[doc(hidden)]
+    pub async fn access_head(&self) -> Result<Option<KnownHead>, Error> {
+        self.verifier.access_head().await
+    }
+
+    /// Reads the access log up to its end, and returns all ends that this device knows.
     #[doc(hidden)]
     pub async fn ended_keys(&self) -> Result<EndedKeys, Error> {
         self.verifier.ended_keys().await
@@ -209,6 +216,10 @@ impl Sealer {
         // The token's key has signed this root, so it is preferred to the one that the nodes report.
         let invited_root = invitation.root[..].try_into().ok().map(Root);
         let own_root = self.client.adopt_root(invited_root).await?;
+        if let Some(head) = invitation.access.as_ref().and_then(KnownHead::from_wire) {
+            self.client.adopt_access_pin(AccessPin::given(head));
+            self.client.access_log().await?;
+        }
 
         let mut trust = self.verifier.trust_file().clone();
         let mut rooms = Vec::new();

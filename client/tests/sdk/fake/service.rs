@@ -33,6 +33,7 @@ pub fn routes(cluster: Cluster, node: u64) -> Routes {
         .add_service(v1::room_service_server::RoomServiceServer::new(server.clone()))
         .add_service(v1::device_service_server::DeviceServiceServer::new(server.clone()))
         .add_service(v1::consumer_service_server::ConsumerServiceServer::new(server.clone()))
+        .add_service(v1::access_service_server::AccessServiceServer::new(server.clone()))
         .add_service(v1::trust_service_server::TrustServiceServer::new(server.clone()))
         .add_service(v1::message_service_server::MessageServiceServer::new(server))
 }
@@ -127,7 +128,7 @@ impl v1::auth_service_server::AuthService for Server {
             token: Some(v1::Token { claims: Some(signed) }),
             topology: prost::Message::encode_to_vec(&self.topology(&state)).into(),
             feature_level: FEATURE_LEVEL - u32::from(state.is_of_older_release),
-            oldest_client_level: 0,
+            ..v1::SignInResponse::default()
         }))
     }
 

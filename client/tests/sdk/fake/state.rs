@@ -139,6 +139,8 @@ pub struct State {
     pub root_reads: u32,
     /// Number of the first such answers that deny the root.
     pub root_hidden_reads: u32,
+    /// True if reading the access log fails. Otherwise the log is empty.
+    pub refuses_access_reads: bool,
 }
 
 impl State {

@@ -1,4 +1,4 @@
-//! The trust service of a cluster that may name a root, and has no certificates.
+//! The trust and access services of a cluster that may name a root, and has no certificates and no access log.
 
 use tonic::{Request, Response, Status};
 use unibus_client::ErrorCode;
@@ -22,14 +22,7 @@ impl v1::trust_service_server::TrustService for Server {
         &self,
         _: Request<v1::ListKeyEndsRequest>,
     ) -> Result<Response<v1::ListKeyEndsResponse>, Status> {
-        Err(status(ErrorCode::Invalid, 0))
-    }
-
-    async fn put_certificate(
-        &self,
-        _: Request<v1::PutCertificateRequest>,
-    ) -> Result<Response<v1::PutCertificateResponse>, Status> {
-        Err(Status::unimplemented("put certificate"))
+        Ok(Response::new(v1::ListKeyEndsResponse::default()))
     }
 
     async fn get_room_creation(
@@ -38,22 +31,28 @@ impl v1::trust_service_server::TrustService for Server {
     ) -> Result<Response<v1::GetRoomCreationResponse>, Status> {
         Err(Status::unimplemented("get room creation"))
     }
+}
 
-    async fn list_uncertified(
-        &self,
-        _: Request<v1::ListUncertifiedRequest>,
-    ) -> Result<Response<v1::ListUncertifiedResponse>, Status> {
-        Err(Status::unimplemented("list uncertified"))
+#[tonic::async_trait]
+impl v1::access_service_server::AccessService for Server {
+    async fn read_access(&self, _: Request<v1::ReadAccessRequest>) -> Result<Response<v1::ReadAccessResponse>, Status> {
+        match self.cluster.lock().refuses_access_reads {
+            true => Err(status(ErrorCode::Invalid, 0)),
+            false => Ok(Response::new(v1::ReadAccessResponse::default())),
+        }
     }
 
-    async fn put_key_end(&self, _: Request<v1::PutKeyEndRequest>) -> Result<Response<v1::PutKeyEndResponse>, Status> {
-        Err(Status::unimplemented("put key end"))
+    async fn append_access(
+        &self,
+        _: Request<v1::AppendAccessRequest>,
+    ) -> Result<Response<v1::AppendAccessResponse>, Status> {
+        Err(Status::unimplemented("append access"))
     }
 
-    async fn list_key_uses(
+    async fn list_creations(
         &self,
-        _: Request<v1::ListKeyUsesRequest>,
-    ) -> Result<Response<v1::ListKeyUsesResponse>, Status> {
-        Err(Status::unimplemented("list key uses"))
+        _: Request<v1::ListCreationsRequest>,
+    ) -> Result<Response<v1::ListCreationsResponse>, Status> {
+        Err(Status::unimplemented("list creations"))
     }
 }
