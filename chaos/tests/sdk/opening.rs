@@ -16,7 +16,7 @@ use unibus_host::files::{Identity, InvitationToken, Root};
 use unibus_proto::id::{Handle, NodeId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{DeviceEnd, DeviceKind, RoomPolicy, RoomRole, StateKind, UserRole};
+use unibus_proto::v1::{self, DeviceEnd, DeviceKind, RoomPolicy, RoomRole, StateKind, UserRole};
 use unibus_raft_store::env::sleep;
 use unibus_sim::platform::SimPlatform;
 use unibus_sim::{backups, root};
@@ -26,6 +26,7 @@ use unibus_sim_node::sim::env::SimEnv;
 use unibus_sim_node::sim::grpc::authority_signature;
 use unibus_sim_node::sim::hub::LinkTiming;
 use unibus_sim_node::sim::random::Random;
+use unibus_trust::access::{Sealer, seal};
 
 use crate::cluster::{self, PATIENCE};
 use crate::founding::{add_user, recovery, rooted};
@@ -281,17 +282,19 @@ fn a_running_program_hands_in_losses_but_no_gains() {
     simulate(async {
         let mut site = Site::start().await;
         let carol = add_user(&site.alice, "carol", UserRole::Member).await;
+        let dora = add_user(&site.alice, "dora", UserRole::Member).await;
+        assert!(site.signs_in(&dora).await);
+        site.add(&site.alice, "dora", RoomRole::Reader).await;
         let saved = site.back_up().await;
         let dave = add_user(&site.ann, "dave", UserRole::Member).await;
         site.ann.client().revoke_user(&handle("carol")).await.unwrap();
         Box::pin(site.ann.remove_member(ROOM, "bob")).await.unwrap();
         site.stop_ann();
-        let witness = site.program(site.root.identity());
+        let witness = site.program(&dora);
         read_value(&witness).await.unwrap();
         site.restore(&saved).await;
 
-        // An idle program asks each of its addresses in turn, and waits for those that are silent.
-        let (plan, _) = site.open_with(site.opening().waiting(Duration::from_secs(60))).await;
+        let (plan, _) = site.open().await;
 
         assert_eq!(texts(&plan), ["revoke user carol", "remove bob from team.vault"]);
         assert!(plan.changes.iter().all(|change| change.is_foreign && change.is_loss && change.signer == "ann"));
@@ -349,6 +352,56 @@ fn without_an_admins_key_the_nodes_enforce_the_losses() {
 
         assert!(plan.warnings[0].contains("only the nodes enforce"), "{:?}", plan.warnings);
         assert!(!site.signs_in(&site.bob).await);
+
+        // The log still has bob, whatever the nodes' rows say.
+        site.stop_ann();
+        let saved = site.back_up().await;
+        site.restore(&saved).await;
+        let plan = site.opening().plan().await.unwrap().unwrap();
+        assert!(users(&plan).contains(&"bob") && plan.warnings[0].contains("user revoke bob"), "{plan:?}");
+    });
+}
+
+#[test]
+fn a_takeover_in_a_members_journal_vouches_for_nothing() {
+    simulate(async {
+        let mut site = Site::start().await;
+        let carol = add_user(&site.alice, "carol", UserRole::Member).await;
+        let mut head = site.alice.client().access_log().await.unwrap().head();
+        let saved = site.back_up().await;
+        site.restore(&saved).await;
+
+        let cluster = site.cluster.cluster_id();
+        let access_from_height = head.height + 1;
+        let user = |identity: &Identity, is_admin, is_revoked| -> v1::AccessChange {
+            let user_key = identity.user_key.as_bytes().to_vec().into();
+            v1::AccessUser { name: identity.handle.to_string(), user_key, is_admin, is_revoked, kept_rooms: Vec::new() }
+                .into()
+        };
+        let mut entry = |signer: &Identity, changes| {
+            let sealer = Sealer::Device { key: &signer.device_key, actor: &signer.actor_proof(cluster) };
+            let record = seal(cluster, head, signer.handle.as_str(), now_ms(), changes, sealer);
+            head = head.next(&record.entry);
+            record
+        };
+        let made_up = rooted("mallory");
+        let root = v1::AccessRoot { user: "mallory".into(), is_spare_admin: false };
+        let access = vec![
+            v1::AccessRecord { seal: None, ..entry(&rooted("alice"), vec![user(&carol, false, true)]) },
+            entry(&made_up, vec![user(&made_up, true, false), root.into()]),
+            entry(&made_up, vec![user(&rooted("other"), false, false)]),
+        ];
+        let history = site.opening().status().await.unwrap().history;
+        let journal = v1::Journal { history, access_from_height, access, ..v1::Journal::default() };
+        let journal = Some(v1::Signed::sign(cluster, &journal, &[&site.bob.device_key]));
+        let request = v1::HandInRequest { journal, actor: Some(site.bob.actor_proof(cluster)) };
+        site.cluster.node(NodeId(2)).unwrap().service().hand_in(request).await.unwrap();
+
+        let (plan, _) = site.open().await;
+
+        assert_eq!((texts(&plan), &plan.warnings), (vec![], &vec![]));
+        assert!(plan.sources.iter().any(|source| source.user == Some(handle("bob"))));
+        assert!(site.signs_in(&carol).await);
     });
 }
 

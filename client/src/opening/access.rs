@@ -195,9 +195,30 @@ impl AccessPlan {
         plan.unsealed.extend(self.root_losses.clone());
 
         plan.head = Some(self.log.head()).filter(|head| head.height > 0).map(Into::into);
-        let active = self.users.iter().filter(|(_, user)| !user.is_revoked);
-        plan.users = active.map(|(name, user)| Access { user: name.clone(), is_admin: user.is_admin }).collect();
+        plan.users = self.list_access(&mut plan.warnings);
         self
+    }
+
+    /// Lists everybody whom the nodes' rows or the log give access. The notice vouches for the log, so a node must not be
+    /// able to hide one of its users. Only what this opening leaves to the nodes is taken from the rows alone.
+    fn list_access(&self, warnings: &mut Vec<String>) -> Vec<Access> {
+        let active = self.users.iter().filter(|(_, user)| !user.is_revoked);
+        let mut listed: BTreeMap<&str, bool> = active.map(|(name, user)| (name.as_str(), user.is_admin)).collect();
+        let is_reduced = |name: &str| {
+            let mut changes = self.reductions.iter().chain(&self.root_losses);
+            changes.any(|it| matches!(&it.change, Some(LogChange::User(user)) if user.name == name))
+        };
+        for (name, logged) in self.log.users().filter(|(name, user)| !user.is_revoked && !is_reduced(name)) {
+            let row = self.users.get(name).filter(|row| !row.is_revoked && row.user_key == logged.user_key);
+            if row.is_none_or(|row| row.is_admin < logged.is_admin) {
+                warnings.push(format!(
+                    "the access log gives {name} another key or more access than the nodes show; if that is wrong, run \
+                     after the opening: unibusctl user revoke {name}"
+                ));
+            }
+            *listed.entry(name).or_default() |= logged.is_admin;
+        }
+        listed.into_iter().map(|(user, is_admin)| Access { user: user.into(), is_admin }).collect()
     }
 
     /// Returns whether an identity stays an admin, and the log leads to a root that it trusts. A seal vouches for all
@@ -273,7 +294,9 @@ fn foreign_losses<'a>(
     let departures: Vec<_> = own_branches.map(|own| own.departure(own.common_height(&branch))).collect();
     let is_doubted = |id| opening.client.has_ended(id) || departures.iter().any(|it| it.doubted.contains_key(&id));
     let steps = branch.history().into_iter().skip(fork as usize);
-    let steps: Vec<Step> = steps.take_while(|step| !step.signer.ids().any(is_doubted)).collect();
+    // Anybody can sign a takeover, so no seal from there on vouches for an earlier entry.
+    let is_takeover = |step: &Step| matches!(step.authority, Authority::Takeover | Authority::Certificate);
+    let steps: Vec<Step> = steps.take_while(|step| !is_takeover(step) && !step.signer.ids().any(is_doubted)).collect();
     let is_sealed = |step: &Step| branch.records()[step.head.height as usize - 1].seal.is_some();
 
     let mut losses = branch.prefix(fork + steps.len() as u64).losses(log);

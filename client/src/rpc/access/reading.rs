@@ -208,8 +208,8 @@ impl Client {
             let has_pin = pin.known.height == 0 || log.contains(pin.head());
             if is_same_branch && has_pin && shown.head.height >= log.head().height {
                 check_anchored(&log, root)?;
-                // A program reads a brief log sooner than it would write it, and nobody can hand one in.
-                let is_for_journal = !is_brief;
+                // A program reads a brief log sooner than it would write it to a disk.
+                let is_for_journal = !is_brief || self.core.journal().0.dir().is_none();
                 self.keep_log(&log, pin, shown.history, is_for_journal, false).await;
                 return Ok((log, false));
             }
