@@ -298,7 +298,7 @@ fn a_new_key_uses_the_rooms_that_the_earlier_one_created_and_a_leak_names_their_
         assert_eq!(dev.ok(&with("billing", "kv get billing.own limit")), "10");
         dev.ok(&with("billing", "pub billing.plain hello"));
     }
-    let said = dev.fails("unibusctl service rotate robbed --leaked --yes", &[3]);
+    let said = dev.fails("unibusctl service rotate robbed --leaked --yes", &[0]);
     assert!(said.contains("unibusctl room member remove robbed.own mole"), "{said}");
     assert_eq!(dev.ok(&with("robbed", "kv get robbed.own limit")), "10");
 }

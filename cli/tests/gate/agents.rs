@@ -393,7 +393,7 @@ fn a_task_that_is_put_off_on_its_last_delivery_fails_openly() {
 }
 
 #[test]
-fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
+fn a_user_with_an_unverified_or_uncertified_key_holds_up_no_new_agent() {
     let node = Node::start();
     add_person(&node, "ann");
     node.ok("room create team && u room member add team ann && u pub team hello");
@@ -401,10 +401,12 @@ fn a_user_with_an_unverified_new_key_holds_up_no_new_agent() {
     // This device is not given the new key.
     let rekey = "UNIBUS_KEY_STORE=memory unibusctl user rekey ann --key new/ann.pub --yes";
     node.ok(&format!("identity new ann --out new && {rekey}"));
+    add_uncertified(&node, "eve");
 
     let said = node.shell("u agent new scout");
 
-    assert!(said.code == Some(0) && said.err.contains("ann cannot read agent.scout.out"), "{said:?}");
+    assert!(said.code == Some(0) && said.err.contains("eve cannot read agent.scout.out"), "{said:?}");
+    assert!(said.err.contains("[USER_KEY_CHANGED] ann has another key"), "{said:?}");
     node.ok("--profile scout pub agent.scout.out ready");
 }
 

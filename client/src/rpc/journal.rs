@@ -76,7 +76,7 @@ impl Client {
     pub(crate) async fn note_in_journal(&self, new: v1::Journal) {
         self.save_in_journal(&new)
             .await
-            .unwrap_or_else(|error| tracing::warn!(%error, "a change is not in the journal"));
+            .unwrap_or_else(|error| tracing::info!(%error, "a change is not in the journal"));
     }
 
     /// Records changes in the journal, and fails if its disk does.
