@@ -57,6 +57,9 @@ fn main() -> ExitCode {
         }
     };
     let ended = runtime.block_on(Box::pin(run(&cli, out)));
+    if ended.is_ok() {
+        runtime.block_on(Box::pin(session::repeat_own_losses()));
+    }
     // A command that was ended by Ctrl-C has used the cluster too, so its node addresses are saved as well.
     if ended.as_ref().map_or_else(|failure| failure.exit == Exit::Interrupted, |_| true) {
         cli.global.followed.record();

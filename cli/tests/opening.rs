@@ -181,6 +181,7 @@ fn only_the_clusters_own_authority_opens_it() {
 
     site.home.fails("unibusctl trust open --plan other --yes", &[DENIED]);
     assert!(site.home.fails("unibusctl trust open --plan saved --yes", &[1]).contains("is not a plan folder"));
+    assert!(site.home.fails("unibusctl trust open --node n1 --yes", &[2]).contains("host:port"));
 
     site.home.fails("unibusctl room list --timeout 2s", &[UNAVAILABLE]);
 }

@@ -348,7 +348,7 @@ pub struct Recover {
 Examples:
   unibus-node restore /mnt/backup/unibus --dry-run   shows time and contents
   unibus-node restore /mnt/backup/unibus --hosts cluster.toml --ca old-plan/ca
-  unibus-node install cluster.toml                   starts and opens the cluster
+  unibus-node install cluster.toml                   starts and opens it
   ssh HOST 'cat unibus.tar' | unibus-node restore - --hosts cluster.toml"
 )]
 pub struct Restore {

@@ -58,13 +58,19 @@ event_laptop() {
   play "An admin's laptop is lost"
 
   as_person thief profile add alice --identity "$work/thief/alice.identity" --ca alice.ca.crt --node "${address[n1]}:7400"
+  local room
+  for room in invoices receipts config; do unibusctl room member add shop.$room carol; done
   check_laptop
 }
 
 check_laptop() {
   local room
   is_refused 'another key' as_person thief room list || fail 'the lost laptop still has access'
-  for room in invoices receipts config; do unibusctl room member add shop.$room carol; done
+  for room in invoices receipts config; do
+    unibusctl room member list shop.$room | tee "$work/members"
+    grep -qP '^alice\tadmin' "$work/members" || fail "Alice is no admin of shop.$room"
+    grep -qP '^carol\tmember' "$work/members" || fail "Carol is no member of shop.$room"
+  done
 }
 
 event_leak() {
@@ -140,14 +146,19 @@ event_authority() {
   with_bundle plan/recovery.credentials room list
 }
 
+# The copy's schedules get another author, so the command exits with 3.
+extract_room() {
+  try 'A room is removed by mistake' || grep -q 'is ready for use, but lacks' "$work/output" || fail 'the extract has failed'
+}
+
 event_room() {
   go_back_after unibusctl room remove shop.orders --yes
   if [ "$backup" = laptop ]; then
     is_refused 'UNIBUS_CREDENTIALS_FILE=' try 'A room is removed by mistake' || fail 'the spare admin is not named'
-    UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials play 'A room is removed by mistake'
+    UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials extract_room
     with_bundle plan/recovery.credentials room member add shop.orders alice --role admin
   else
-    play 'A room is removed by mistake'
+    extract_room
   fi
 
   # Only an event after the backup that ends a key may cost schedules.

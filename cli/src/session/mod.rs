@@ -268,6 +268,10 @@ impl From<Error> for Failure {
         if error.has(Reason::NotCertified) {
             return Self::of_error(error);
         }
+        if error.has(Reason::Closed) {
+            return Self::of_error(error)
+                .remedy("once the operator has opened the cluster, run the same command again");
+        }
         // The usual remedies speak of profiles.
         let from_environment = PROCESS_CREDENTIALS.get().filter(|loaded| loaded.chosen.is_none());
         let for_credentials = from_environment.and_then(|loaded| loaded.credentials.remedy(&error));

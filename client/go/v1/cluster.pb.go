@@ -1458,9 +1458,7 @@ type GetStatusResponse struct {
 	// Problems of the cluster, worst first; empty if there are none.
 	Problems []string `protobuf:"bytes,4,rep,name=problems,proto3" json:"problems,omitempty"`
 	// The cluster's policy, as the answering node knows it; not set if it was never changed.
-	Policy *ClusterPolicy `protobuf:"bytes,14,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The cluster was restored or recovered, and has not been opened yet. Only the local socket can ask then.
-	IsClosed      bool `protobuf:"varint,15,opt,name=is_closed,json=isClosed,proto3" json:"is_closed,omitempty"`
+	Policy        *ClusterPolicy `protobuf:"bytes,14,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1528,13 +1526,6 @@ func (x *GetStatusResponse) GetPolicy() *ClusterPolicy {
 		return x.Policy
 	}
 	return nil
-}
-
-func (x *GetStatusResponse) GetIsClosed() bool {
-	if x != nil {
-		return x.IsClosed
-	}
-	return false
 }
 
 // The rules that hold for all rooms of the cluster.
@@ -3569,15 +3560,14 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x0eFollowerStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12#\n" +
 	"\rmatched_index\x18\x02 \x01(\x04R\fmatchedIndex\x12\x1b\n" +
-	"\tsilent_ms\x18\x03 \x01(\x04R\bsilentMs\"\xe3\x01\n" +
+	"\tsilent_ms\x18\x03 \x01(\x04R\bsilentMs\"\xc6\x01\n" +
 	"\x11GetStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12+\n" +
 	"\x05nodes\x18\x02 \x03(\v2\x15.unibus.v1.NodeStatusR\x05nodes\x12\x17\n" +
 	"\anode_id\x18\x03 \x01(\x04R\x06nodeId\x12\x1a\n" +
 	"\bproblems\x18\x04 \x03(\tR\bproblems\x120\n" +
-	"\x06policy\x18\x0e \x01(\v2\x18.unibus.v1.ClusterPolicyR\x06policy\x12\x1b\n" +
-	"\tis_closed\x18\x0f \x01(\bR\bisClosed\"o\n" +
+	"\x06policy\x18\x0e \x01(\v2\x18.unibus.v1.ClusterPolicyR\x06policy\"o\n" +
 	"\rClusterPolicy\x12+\n" +
 	"\x11forbids_plaintext\x18\x01 \x01(\bR\x10forbidsPlaintext\x121\n" +
 	"\x14plaintext_exceptions\x18\x02 \x03(\tR\x13plaintextExceptions\"=\n" +

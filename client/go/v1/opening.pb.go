@@ -568,7 +568,6 @@ type ClosedQuery struct {
 	//	*ClosedQuery_Devices
 	//	*ClosedQuery_Roster
 	//	*ClosedQuery_Journal
-	//	*ClosedQuery_Creations
 	Read          isClosedQuery_Read `protobuf_oneof:"read"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -663,15 +662,6 @@ func (x *ClosedQuery) GetJournal() []byte {
 	return nil
 }
 
-func (x *ClosedQuery) GetCreations() *ListCreationsRequest {
-	if x != nil {
-		if x, ok := x.Read.(*ClosedQuery_Creations); ok {
-			return x.Creations
-		}
-	}
-	return nil
-}
-
 type isClosedQuery_Read interface {
 	isClosedQuery_Read()
 }
@@ -701,11 +691,6 @@ type ClosedQuery_Journal struct {
 	Journal []byte `protobuf:"bytes,6,opt,name=journal,proto3,oneof"`
 }
 
-type ClosedQuery_Creations struct {
-	// The rooms that a user has created.
-	Creations *ListCreationsRequest `protobuf:"bytes,7,opt,name=creations,proto3,oneof"`
-}
-
 func (*ClosedQuery_Users) isClosedQuery_Read() {}
 
 func (*ClosedQuery_Access) isClosedQuery_Read() {}
@@ -715,8 +700,6 @@ func (*ClosedQuery_Devices) isClosedQuery_Read() {}
 func (*ClosedQuery_Roster) isClosedQuery_Read() {}
 
 func (*ClosedQuery_Journal) isClosedQuery_Read() {}
-
-func (*ClosedQuery_Creations) isClosedQuery_Read() {}
 
 // Asks a closed cluster.
 type InspectClosedRequest struct {
@@ -878,7 +861,6 @@ type InspectClosedResponse struct {
 	//	*InspectClosedResponse_Devices
 	//	*InspectClosedResponse_Roster
 	//	*InspectClosedResponse_Journal
-	//	*InspectClosedResponse_Creations
 	Answer        isInspectClosedResponse_Answer `protobuf_oneof:"answer"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -975,15 +957,6 @@ func (x *InspectClosedResponse) GetJournal() *HandInRequest {
 	return nil
 }
 
-func (x *InspectClosedResponse) GetCreations() *ListCreationsResponse {
-	if x != nil {
-		if x, ok := x.Answer.(*InspectClosedResponse_Creations); ok {
-			return x.Creations
-		}
-	}
-	return nil
-}
-
 type isInspectClosedResponse_Answer interface {
 	isInspectClosedResponse_Answer()
 }
@@ -1018,11 +991,6 @@ type InspectClosedResponse_Journal struct {
 	Journal *HandInRequest `protobuf:"bytes,6,opt,name=journal,proto3,oneof"`
 }
 
-type InspectClosedResponse_Creations struct {
-	// The rooms that a user has created.
-	Creations *ListCreationsResponse `protobuf:"bytes,7,opt,name=creations,proto3,oneof"`
-}
-
 func (*InspectClosedResponse_Status) isInspectClosedResponse_Answer() {}
 
 func (*InspectClosedResponse_Users) isInspectClosedResponse_Answer() {}
@@ -1034,8 +1002,6 @@ func (*InspectClosedResponse_Devices) isInspectClosedResponse_Answer() {}
 func (*InspectClosedResponse_Roster) isInspectClosedResponse_Answer() {}
 
 func (*InspectClosedResponse_Journal) isInspectClosedResponse_Answer() {}
-
-func (*InspectClosedResponse_Creations) isInspectClosedResponse_Answer() {}
 
 // Lowers a member's effective role, in place of a roster event that the restore has lost. The next REMOVE or ROLE event
 // about that member clears it.
@@ -1638,15 +1604,14 @@ const file_unibus_v1_opening_proto_rawDesc = "" +
 	"\raccess_height\x18\x01 \x01(\x04R\faccessHeight\x12 \n" +
 	"\flost_from_ms\x18\x02 \x01(\x04R\n" +
 	"lostFromMs\x12\x18\n" +
-	"\ahistory\x18\x03 \x01(\x06R\ahistory\"\xee\x02\n" +
+	"\ahistory\x18\x03 \x01(\x06R\ahistory\"\xad\x02\n" +
 	"\vClosedQuery\x12\x18\n" +
 	"\ahistory\x18\x01 \x01(\x06R\ahistory\x123\n" +
 	"\x05users\x18\x02 \x01(\v2\x1b.unibus.v1.ListUsersRequestH\x00R\x05users\x126\n" +
 	"\x06access\x18\x03 \x01(\v2\x1c.unibus.v1.ReadAccessRequestH\x00R\x06access\x12;\n" +
 	"\adevices\x18\x04 \x01(\v2\x1f.unibus.v1.GetDeviceListRequestH\x00R\adevices\x126\n" +
 	"\x06roster\x18\x05 \x01(\v2\x1c.unibus.v1.ReadRosterRequestH\x00R\x06roster\x12\x1a\n" +
-	"\ajournal\x18\x06 \x01(\fH\x00R\ajournal\x12?\n" +
-	"\tcreations\x18\a \x01(\v2\x1f.unibus.v1.ListCreationsRequestH\x00R\tcreationsB\x06\n" +
+	"\ajournal\x18\x06 \x01(\fH\x00R\ajournalB\x06\n" +
 	"\x04read\"L\n" +
 	"\x14InspectClosedRequest\x12\x14\n" +
 	"\x05query\x18\x01 \x01(\fR\x05query\x12\x1e\n" +
@@ -1660,15 +1625,14 @@ const file_unibus_v1_opening_proto_rawDesc = "" +
 	"lostFromMs\x12:\n" +
 	"\btopology\x18\x04 \x01(\v2\x1e.unibus.v1.GetTopologyResponseR\btopology\x12\x1a\n" +
 	"\bjournals\x18\x05 \x03(\fR\bjournals\x12#\n" +
-	"\rrefused_users\x18\x06 \x03(\tR\frefusedUsers\"\xb2\x03\n" +
+	"\rrefused_users\x18\x06 \x03(\tR\frefusedUsers\"\xf0\x02\n" +
 	"\x15InspectClosedResponse\x121\n" +
 	"\x06status\x18\x01 \x01(\v2\x17.unibus.v1.ClosedStatusH\x00R\x06status\x124\n" +
 	"\x05users\x18\x02 \x01(\v2\x1c.unibus.v1.ListUsersResponseH\x00R\x05users\x127\n" +
 	"\x06access\x18\x03 \x01(\v2\x1d.unibus.v1.ReadAccessResponseH\x00R\x06access\x12<\n" +
 	"\adevices\x18\x04 \x01(\v2 .unibus.v1.GetDeviceListResponseH\x00R\adevices\x127\n" +
 	"\x06roster\x18\x05 \x01(\v2\x1d.unibus.v1.ReadRosterResponseH\x00R\x06roster\x124\n" +
-	"\ajournal\x18\x06 \x01(\v2\x18.unibus.v1.HandInRequestH\x00R\ajournal\x12@\n" +
-	"\tcreations\x18\a \x01(\v2 .unibus.v1.ListCreationsResponseH\x00R\tcreationsB\b\n" +
+	"\ajournal\x18\x06 \x01(\v2\x18.unibus.v1.HandInRequestH\x00R\ajournalB\b\n" +
 	"\x06answer\"[\n" +
 	"\x03Bar\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
@@ -1738,16 +1702,14 @@ var file_unibus_v1_opening_proto_goTypes = []any{
 	(*ReadAccessRequest)(nil),      // 25: unibus.v1.ReadAccessRequest
 	(*GetDeviceListRequest)(nil),   // 26: unibus.v1.GetDeviceListRequest
 	(*ReadRosterRequest)(nil),      // 27: unibus.v1.ReadRosterRequest
-	(*ListCreationsRequest)(nil),   // 28: unibus.v1.ListCreationsRequest
-	(*GetTopologyResponse)(nil),    // 29: unibus.v1.GetTopologyResponse
-	(*ListUsersResponse)(nil),      // 30: unibus.v1.ListUsersResponse
-	(*ReadAccessResponse)(nil),     // 31: unibus.v1.ReadAccessResponse
-	(*ReadRosterResponse)(nil),     // 32: unibus.v1.ReadRosterResponse
-	(*ListCreationsResponse)(nil),  // 33: unibus.v1.ListCreationsResponse
-	(RoomRole)(0),                  // 34: unibus.v1.RoomRole
-	(*AccessChange)(nil),           // 35: unibus.v1.AccessChange
-	(*AppendAccessRequest)(nil),    // 36: unibus.v1.AppendAccessRequest
-	(*RestoreNotice)(nil),          // 37: unibus.v1.RestoreNotice
+	(*GetTopologyResponse)(nil),    // 28: unibus.v1.GetTopologyResponse
+	(*ListUsersResponse)(nil),      // 29: unibus.v1.ListUsersResponse
+	(*ReadAccessResponse)(nil),     // 30: unibus.v1.ReadAccessResponse
+	(*ReadRosterResponse)(nil),     // 31: unibus.v1.ReadRosterResponse
+	(RoomRole)(0),                  // 32: unibus.v1.RoomRole
+	(*AccessChange)(nil),           // 33: unibus.v1.AccessChange
+	(*AppendAccessRequest)(nil),    // 34: unibus.v1.AppendAccessRequest
+	(*RestoreNotice)(nil),          // 35: unibus.v1.RestoreNotice
 }
 var file_unibus_v1_opening_proto_depIdxs = []int32{
 	19, // 0: unibus.v1.Journal.access:type_name -> unibus.v1.AccessRecord
@@ -1766,34 +1728,32 @@ var file_unibus_v1_opening_proto_depIdxs = []int32{
 	25, // 13: unibus.v1.ClosedQuery.access:type_name -> unibus.v1.ReadAccessRequest
 	26, // 14: unibus.v1.ClosedQuery.devices:type_name -> unibus.v1.GetDeviceListRequest
 	27, // 15: unibus.v1.ClosedQuery.roster:type_name -> unibus.v1.ReadRosterRequest
-	28, // 16: unibus.v1.ClosedQuery.creations:type_name -> unibus.v1.ListCreationsRequest
-	29, // 17: unibus.v1.ClosedStatus.topology:type_name -> unibus.v1.GetTopologyResponse
-	8,  // 18: unibus.v1.InspectClosedResponse.status:type_name -> unibus.v1.ClosedStatus
-	30, // 19: unibus.v1.InspectClosedResponse.users:type_name -> unibus.v1.ListUsersResponse
-	31, // 20: unibus.v1.InspectClosedResponse.access:type_name -> unibus.v1.ReadAccessResponse
-	20, // 21: unibus.v1.InspectClosedResponse.devices:type_name -> unibus.v1.GetDeviceListResponse
-	32, // 22: unibus.v1.InspectClosedResponse.roster:type_name -> unibus.v1.ReadRosterResponse
-	4,  // 23: unibus.v1.InspectClosedResponse.journal:type_name -> unibus.v1.HandInRequest
-	33, // 24: unibus.v1.InspectClosedResponse.creations:type_name -> unibus.v1.ListCreationsResponse
-	34, // 25: unibus.v1.Bar.role:type_name -> unibus.v1.RoomRole
-	35, // 26: unibus.v1.UnsealedLosses.changes:type_name -> unibus.v1.AccessChange
-	36, // 27: unibus.v1.OpeningStep.access:type_name -> unibus.v1.AppendAccessRequest
-	11, // 28: unibus.v1.OpeningStep.losses:type_name -> unibus.v1.UnsealedLosses
-	1,  // 29: unibus.v1.OpeningStep.devices:type_name -> unibus.v1.JournalDevices
-	10, // 30: unibus.v1.OpeningStep.bar:type_name -> unibus.v1.Bar
-	37, // 31: unibus.v1.OpeningStep.notice:type_name -> unibus.v1.RestoreNotice
-	34, // 32: unibus.v1.JournalGift.Invitation.role:type_name -> unibus.v1.RoomRole
-	4,  // 33: unibus.v1.OpeningService.HandIn:input_type -> unibus.v1.HandInRequest
-	7,  // 34: unibus.v1.OpeningService.InspectClosed:input_type -> unibus.v1.InspectClosedRequest
-	13, // 35: unibus.v1.OpeningService.Open:input_type -> unibus.v1.OpenRequest
-	5,  // 36: unibus.v1.OpeningService.HandIn:output_type -> unibus.v1.HandInResponse
-	9,  // 37: unibus.v1.OpeningService.InspectClosed:output_type -> unibus.v1.InspectClosedResponse
-	14, // 38: unibus.v1.OpeningService.Open:output_type -> unibus.v1.OpenResponse
-	36, // [36:39] is the sub-list for method output_type
-	33, // [33:36] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	28, // 16: unibus.v1.ClosedStatus.topology:type_name -> unibus.v1.GetTopologyResponse
+	8,  // 17: unibus.v1.InspectClosedResponse.status:type_name -> unibus.v1.ClosedStatus
+	29, // 18: unibus.v1.InspectClosedResponse.users:type_name -> unibus.v1.ListUsersResponse
+	30, // 19: unibus.v1.InspectClosedResponse.access:type_name -> unibus.v1.ReadAccessResponse
+	20, // 20: unibus.v1.InspectClosedResponse.devices:type_name -> unibus.v1.GetDeviceListResponse
+	31, // 21: unibus.v1.InspectClosedResponse.roster:type_name -> unibus.v1.ReadRosterResponse
+	4,  // 22: unibus.v1.InspectClosedResponse.journal:type_name -> unibus.v1.HandInRequest
+	32, // 23: unibus.v1.Bar.role:type_name -> unibus.v1.RoomRole
+	33, // 24: unibus.v1.UnsealedLosses.changes:type_name -> unibus.v1.AccessChange
+	34, // 25: unibus.v1.OpeningStep.access:type_name -> unibus.v1.AppendAccessRequest
+	11, // 26: unibus.v1.OpeningStep.losses:type_name -> unibus.v1.UnsealedLosses
+	1,  // 27: unibus.v1.OpeningStep.devices:type_name -> unibus.v1.JournalDevices
+	10, // 28: unibus.v1.OpeningStep.bar:type_name -> unibus.v1.Bar
+	35, // 29: unibus.v1.OpeningStep.notice:type_name -> unibus.v1.RestoreNotice
+	32, // 30: unibus.v1.JournalGift.Invitation.role:type_name -> unibus.v1.RoomRole
+	4,  // 31: unibus.v1.OpeningService.HandIn:input_type -> unibus.v1.HandInRequest
+	7,  // 32: unibus.v1.OpeningService.InspectClosed:input_type -> unibus.v1.InspectClosedRequest
+	13, // 33: unibus.v1.OpeningService.Open:input_type -> unibus.v1.OpenRequest
+	5,  // 34: unibus.v1.OpeningService.HandIn:output_type -> unibus.v1.HandInResponse
+	9,  // 35: unibus.v1.OpeningService.InspectClosed:output_type -> unibus.v1.InspectClosedResponse
+	14, // 36: unibus.v1.OpeningService.Open:output_type -> unibus.v1.OpenResponse
+	34, // [34:37] is the sub-list for method output_type
+	31, // [31:34] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_opening_proto_init() }
@@ -1820,7 +1780,6 @@ func file_unibus_v1_opening_proto_init() {
 		(*ClosedQuery_Devices)(nil),
 		(*ClosedQuery_Roster)(nil),
 		(*ClosedQuery_Journal)(nil),
-		(*ClosedQuery_Creations)(nil),
 	}
 	file_unibus_v1_opening_proto_msgTypes[9].OneofWrappers = []any{
 		(*InspectClosedResponse_Status)(nil),
@@ -1829,7 +1788,6 @@ func file_unibus_v1_opening_proto_init() {
 		(*InspectClosedResponse_Devices)(nil),
 		(*InspectClosedResponse_Roster)(nil),
 		(*InspectClosedResponse_Journal)(nil),
-		(*InspectClosedResponse_Creations)(nil),
 	}
 	file_unibus_v1_opening_proto_msgTypes[12].OneofWrappers = []any{
 		(*OpeningStep_Access)(nil),

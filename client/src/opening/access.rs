@@ -210,7 +210,7 @@ impl AccessPlan {
         };
         for (name, logged) in self.log.users().filter(|(name, user)| !user.is_revoked && !is_reduced(name)) {
             let row = self.users.get(name).filter(|row| !row.is_revoked && row.user_key == logged.user_key);
-            if row.is_none_or(|row| row.is_admin < logged.is_admin) {
+            if row.is_none_or(|row| logged.is_admin && !row.is_admin) {
                 warnings.push(format!(
                     "the access log gives {name} another key or more access than the nodes show; if that is wrong, run \
                      after the opening: unibusctl user revoke {name}"
@@ -329,10 +329,10 @@ fn describe(effect: &Effect, signer: &str) -> Vec<Change> {
         }
         Effect::User { name, before: Some(before), after, .. } => [
             (before.user_key != after.user_key).then(|| loss(format!("replace the key of {name}"))),
-            (before.is_revoked < after.is_revoked).then(|| loss(format!("revoke user {name}"))),
-            (before.is_revoked > after.is_revoked).then(|| gain(format!("reinstate user {name}"))),
-            (before.is_admin < after.is_admin).then(|| gain(format!("give the admin role to {name}"))),
-            (before.is_admin > after.is_admin).then(|| loss(format!("take the admin role from {name}"))),
+            (!before.is_revoked && after.is_revoked).then(|| loss(format!("revoke user {name}"))),
+            (before.is_revoked && !after.is_revoked).then(|| gain(format!("reinstate user {name}"))),
+            (!before.is_admin && after.is_admin).then(|| gain(format!("give the admin role to {name}"))),
+            (before.is_admin && !after.is_admin).then(|| loss(format!("take the admin role from {name}"))),
         ]
         .into_iter()
         .flatten()

@@ -10956,9 +10956,6 @@ pub struct GetStatusResponse {
     /// The cluster's policy, as the answering node knows it; not set if it was never changed.
     #[prost(message, optional, tag = "14")]
     pub policy: ::core::option::Option<ClusterPolicy>,
-    /// The cluster was restored or recovered, and has not been opened yet. Only the local socket can ask then.
-    #[prost(bool, tag = "15")]
-    pub is_closed: bool,
 }
 /// The rules that hold for all rooms of the cluster.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -20024,7 +20021,7 @@ pub struct ClosedQuery {
     #[prost(fixed64, tag = "1")]
     pub history: u64,
     /// Not set: asks only for the status, which an open cluster answers too.
-    #[prost(oneof = "closed_query::Read", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "closed_query::Read", tags = "2, 3, 4, 5, 6")]
     pub read: ::core::option::Option<closed_query::Read>,
 }
 /// Nested message and enum types in `ClosedQuery`.
@@ -20047,9 +20044,6 @@ pub mod closed_query {
         /// The journal that this node holds of a device (16 bytes).
         #[prost(bytes, tag = "6")]
         Journal(::prost::bytes::Bytes),
-        /// The rooms that a user has created.
-        #[prost(message, tag = "7")]
-        Creations(super::ListCreationsRequest),
     }
 }
 /// Asks a closed cluster.
@@ -20089,7 +20083,7 @@ pub struct ClosedStatus {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InspectClosedResponse {
     /// The answer to the read of the same name.
-    #[prost(oneof = "inspect_closed_response::Answer", tags = "1, 2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "inspect_closed_response::Answer", tags = "1, 2, 3, 4, 5, 6")]
     pub answer: ::core::option::Option<inspect_closed_response::Answer>,
 }
 /// Nested message and enum types in `InspectClosedResponse`.
@@ -20115,9 +20109,6 @@ pub mod inspect_closed_response {
         /// The journal as it was handed in; empty if the node no longer holds it.
         #[prost(message, tag = "6")]
         Journal(super::HandInRequest),
-        /// The rooms that a user has created.
-        #[prost(message, tag = "7")]
-        Creations(super::ListCreationsResponse),
     }
 }
 /// Lowers a member's effective role, in place of a roster event that the restore has lost. The next REMOVE or ROLE event

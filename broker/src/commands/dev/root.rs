@@ -50,7 +50,7 @@ impl TrustCommands<'_> {
         command.args(["open", "--plan"]).arg(self.dir);
         let output = capture(command).await?;
         // Standard output may belong to a script.
-        eprint!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        eprint!("{}{}", String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
 
         let is_closed = admin_add::is_closed(socket).await?;
         if is_closed {

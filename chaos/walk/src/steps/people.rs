@@ -196,7 +196,7 @@ impl World {
         let client = admin.client();
         let principal = Principal::User(user.handle());
         let rights = [Right::Publish];
-        self.ask(User::Ada, Wish::Grant(user.name()));
+        self.ask(User::Ada, Wish::Grant(user.name(), Right::Publish));
         let missing = if is_given {
             self.site.insist(async || client.add_grant(&principal, &all_rooms(), &rights).await).await?.missing
         } else {

@@ -188,6 +188,7 @@ impl World {
         let admin = self.bus(User::Ada);
         let principal = Principal::User(scene.user.handle());
         let filter: SubjectFilter = scene.subject.as_str().parse().expect("a subject is a filter");
+        self.ask(User::Ada, Wish::Grant(scene.user.name(), Right::Subscribe));
         let changed = if scene.is_granted {
             // Nodes know only the present grants, so this one must last until its messages are delivered.
             self.await_subscribers(scene).await?;

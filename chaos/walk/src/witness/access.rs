@@ -81,7 +81,7 @@ fn asks_for_grant(wish: &Wish, change: &AccessGrant) -> bool {
     let grant = change.grant.clone().unwrap_or_default();
     let rights: Vec<_> = grant.rights().collect();
     match wish {
-        Wish::Grant(user) => *user == change.principal && rights == [Right::Publish],
+        Wish::Grant(user, right) => *user == change.principal && rights == [*right],
         Wish::Entitle(user, filter) => {
             *user == change.principal && *filter == grant.filter && rights == [Right::Create] && !change.is_removal
         }

@@ -17,7 +17,7 @@ use prost::Message;
 use unibus_client::RoomSettings;
 use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{KeyringTerms, RoomPolicy, RoomRole, RosterOp};
+use unibus_proto::v1::{KeyringTerms, Right, RoomPolicy, RoomRole, RosterOp};
 use unibus_sim_node::sim::random::hash_bytes;
 
 use crate::model::Number;
@@ -79,8 +79,8 @@ pub enum Wish {
     Promote(&'static str),
     /// Lets a user create rooms for services under a filter.
     Entitle(&'static str, String),
-    /// Gives a user the grant to publish, or takes it away.
-    Grant(&'static str),
+    /// Gives a user a right on rooms, or takes it away.
+    Grant(&'static str, Right),
     Invite(String, &'static str),
     AddDevice,
     EndDevices,

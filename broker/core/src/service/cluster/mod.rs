@@ -127,7 +127,6 @@ impl<E: Env> Service<E> {
             node_id: self.node().0,
             problems,
             policy: self.shards().meta().view(|machine| machine.cluster()?.policy),
-            is_closed: self.is_closed(),
         }
     }
 

@@ -110,7 +110,6 @@ impl<E: Env> Service<E> {
             Read::Users(request) => Answer::Users(self.list_users(caller, request).await?),
             Read::Access(request) => Answer::Access(self.read_access(request).await?),
             Read::Devices(request) => Answer::Devices(self.get_device_list(caller, request).await?),
-            Read::Creations(request) => Answer::Creations(self.list_creations(caller, request).await?),
             Read::Roster(request) => {
                 let admin = self.admin_permit(caller, "read any roster").await?;
                 Answer::Roster(self.read_any_roster(admin, request).await?)

@@ -12,7 +12,7 @@ use unibus_proto::restore;
 use unibus_proto::v1::DeviceKind;
 
 use super::plan_folder;
-use crate::base::exit::Result;
+use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::time::{now_ms, rfc3339};
 use crate::base::warning::WarningCode;
@@ -28,6 +28,10 @@ const ROOT_FILE: &str = "recovery.credentials";
 
 /// Runs `trust open`. The exit code is 3 if it names steps that remain.
 pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<()> {
+    if let Some(name) = global.node.iter().find(|node| !node.contains(':')) {
+        return Err(Failure::usage(format!("--node: found the name {name}, which a closed cluster does not resolve"))
+            .remedy("give the node's host:port, or leave out --node"));
+    }
     let authority = match args.socket {
         Some(_) => Arc::new(|_: &[u8]| Vec::new()),
         None => load_authority(&args.plan)?,
@@ -133,7 +137,7 @@ fn describe_plan(plan: &Plan) -> String {
         lines.push("These changes will be replayed:".into());
         lines.extend(plan.changes.iter().map(|change| format!("  {} (signed by {})", change.text, change.signer)));
     }
-    if plan.changes.iter().any(|change| change.is_foreign) {
+    if plan.changes.iter().any(|change| change.is_foreign && change.is_loss) {
         lines.push("If a thief has signed one of them, run `unibusctl trust open --without USER` instead.".into());
     }
     lines.extend(plan.warnings.iter().map(|warning| format!("note: {warning}")));

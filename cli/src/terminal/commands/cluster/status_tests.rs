@@ -30,7 +30,6 @@ fn node(id: u64, replicas: Vec<ReplicaStatus>) -> NodeStatus {
 
 fn healthy() -> GetStatusResponse {
     GetStatusResponse {
-        is_closed: false,
         cluster_id: vec![0xab; 16].into(),
         nodes: vec![
             node(1, vec![replica(0, "leader", 300, "aa"), replica(1, "follower", 900, "bb")]),
