@@ -25,6 +25,10 @@ const STEP: &str = "open the cluster";
 const SOCKET_ADDRESS: &str = "local:0";
 /// Name of the root's credential bundle in a plan.
 const ROOT_FILE: &str = "recovery.credentials";
+/// The consequences of an opening through the socket.
+const UNSIGNED_NOTE: &str = "without the plan, nothing signs the notice of the restore. In rooms, only removals and \
+    demotions take effect, and the commands for the rest follow the opening. A device that has seen a lost change of a \
+    room refuses that room until it runs `unibusctl room accept-restore ROOM`";
 
 /// Runs `trust open`. The exit code is 3 if it names steps that remain.
 pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<()> {
@@ -57,8 +61,12 @@ pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<(
     for user in &args.without {
         opening = opening.without(user.clone());
     }
-    let plan = Box::pin(opening.plan()).await.during(STEP)?;
-    if let Some(plan) = &plan {
+    let mut plan = Box::pin(opening.plan()).await.during(STEP)?;
+    if let Some(plan) = &mut plan {
+        if args.socket.is_some() {
+            plan.left.append(&mut plan.by_hand);
+            plan.warnings.push(UNSIGNED_NOTE.into());
+        }
         out.notify(describe_plan(plan));
         confirm_loss(global, out, "the cluster will serve these users", "open")
             .map_err(|failure| failure.during(STEP))?;
@@ -75,7 +83,12 @@ pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<(
 /// Returns a signer with all client authorities of the plan. While an authority is being replaced, some devices trust only
 /// one of them.
 fn load_authority(plan: &Path) -> Result<Authority> {
-    let keys = plan_folder::read_client_authority_keys(plan).map_err(|failure| failure.during(STEP))?;
+    let keys = plan_folder::read_client_authority_keys(plan).map_err(|mut failure| {
+        if let Some(remedy) = &mut failure.remedy {
+            remedy.push_str("; if the plan is lost, add --socket DATA_DIR/admin.sock, as root on a node's host");
+        }
+        failure.during(STEP)
+    })?;
     Ok(Arc::new(move |message: &[u8]| keys.iter().filter_map(|key| restore::sign(key, message)).collect()))
 }
 
@@ -142,7 +155,12 @@ fn describe_plan(plan: &Plan) -> String {
     }
     lines.extend(plan.warnings.iter().map(|warning| format!("note: {warning}")));
 
-    lines.push(format!("Access is known until {}. These users will have access:", rfc3339(plan.known_until_ms())));
+    let own_ms = plan.known_until_ms();
+    let known_until = match plan.sources.iter().map(|source| source.known_until_ms).max().filter(|ms| *ms > own_ms) {
+        Some(claimed_ms) => format!("{}, but after {} only from other devices", rfc3339(claimed_ms), rfc3339(own_ms)),
+        None => rfc3339(own_ms),
+    };
+    lines.push(format!("Access is known until {known_until}. These users will have access:"));
     for (title, is_admin) in [("admins", true), ("members", false)] {
         let users: Vec<&str> = plan.users.iter().filter(|it| it.is_admin == is_admin).map(|it| &*it.user).collect();
         if !users.is_empty() {
