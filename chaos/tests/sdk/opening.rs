@@ -294,16 +294,81 @@ fn a_running_program_hands_in_losses_but_no_gains() {
         read_value(&witness).await.unwrap();
         site.restore(&saved).await;
 
-        let (plan, _) = site.open().await;
+        let (plan, repeated) = site.open().await;
 
         assert_eq!(texts(&plan), ["revoke user carol", "remove bob from team.vault"]);
         assert!(plan.changes.iter().all(|change| change.is_foreign && change.is_loss && change.signer == "ann"));
         assert!(!site.signs_in(&carol).await && !site.signs_in(&dave).await && !site.reads(&site.bob).await);
         assert!(site.alice.client().access_log().await.unwrap().user("carol").unwrap().is_revoked);
 
-        // The roster still has the barred member.
+        assert_eq!(repeated, ["remove bob from team.vault"]);
+        assert!(!roster(&site.alice).await.contains_key("bob"));
+    });
+}
+
+#[test]
+fn a_barred_member_whom_the_roster_still_has_can_be_added_again() {
+    simulate(async {
+        let mut site = Site::start().await;
+        let saved = site.back_up().await;
+        Box::pin(site.ann.remove_member(ROOM, "bob")).await.unwrap();
+        assert!(!roster(&site.beside_alice(site.root.identity())).await.contains_key("bob"));
+        site.stop_ann();
+        site.restore(&saved).await;
+        let plan = site.opening().plan().await.unwrap().unwrap();
+        site.opening().open(&plan).await.unwrap();
+        assert!(!site.reads(&site.bob).await);
+
         site.add(&site.alice, "bob", RoomRole::Reader).await;
+
         assert!(site.reads(&site.bob).await);
+    });
+}
+
+#[test]
+fn the_removal_of_a_replaced_root_is_replayed() {
+    simulate(async {
+        let mut site = Site::start().await;
+        let saved = site.back_up().await;
+        // Bob stands for the earlier root: the event names the current one.
+        Box::pin(site.alice.client().remove_replaced_root(&room(), &handle("bob"))).await.unwrap();
+        site.restore(&saved).await;
+
+        let (plan, repeated) = site.open().await;
+
+        assert_eq!(texts(&plan), ["remove bob from team.vault"]);
+        assert_eq!(repeated, ["remove bob from team.vault"]);
+        assert!(!roster(&site.alice).await.contains_key("bob"));
+        let by_hand: Vec<&str> = plan.by_hand.iter().map(|step| step.command.as_str()).collect();
+        assert_eq!(
+            by_hand,
+            ["unibusctl room accept-restore team.vault", "unibusctl room member remove team.vault bob"]
+        );
+    });
+}
+
+#[test]
+fn a_role_given_after_the_restore_outranks_a_lost_demotion() {
+    simulate(async {
+        let mut site = Site::start().await;
+        site.stop_ann();
+        let dir = tempfile::tempdir().unwrap();
+        let saved = site.back_up().await;
+        let laptop = site.with_disk(&rooted("ann"), &dir);
+        // The demotion is then higher in its roster than the later promotion.
+        for role in [RoomRole::Admin, RoomRole::Reader] {
+            laptop.client().set_member_role(room(), &handle("bob"), role).await.unwrap();
+        }
+        drop(laptop);
+        site.restore(&saved).await;
+        site.open().await;
+        site.alice.client().set_member_role(room(), &handle("bob"), RoomRole::Admin).await.unwrap();
+
+        let laptop = site.with_disk(&rooted("ann"), &dir);
+        laptop.client().who_am_i().await.unwrap();
+        laptop.client().repeat_own_losses().await.unwrap();
+
+        assert_eq!(roster(&site.alice).await["bob"], RoomRole::Admin);
     });
 }
 

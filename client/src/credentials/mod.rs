@@ -256,7 +256,8 @@ impl Credentials {
         error.refuses_credentials_of(user.as_str()).then(|| {
             format!(
                 "the credentials from {} are those of user {user}; an admin can check that user with `unibusctl user \
-                 info {user}`, and undo a revocation with `unibusctl user reinstate {user}`; a revoked device or a \
+                 info {user}`, and undo a revocation with `unibusctl user reinstate {user}`, but never that of a \
+                 replaced root, whose place the new root's credentials take; a revoked device or a \
                  user of another cluster needs new credentials, and after a restore from before a rotation a service \
                  needs `unibusctl service rotate {user}` again, with --leaked if the first one had it",
                 self.source

@@ -42,6 +42,12 @@ fn ends_devices(event: &RosterEvent) -> bool {
     event.op() == RosterOp::Role && !event.ended_devices.is_empty()
 }
 
+/// Returns whether a removal is the first half of replacing a member's key. The removal of a replaced root names a new key
+/// too, but not the earlier one.
+fn replaces_key(removal: &RosterEvent) -> bool {
+    !removal.returning_key.is_empty() && !removal.subject_key_fingerprint.is_empty()
+}
+
 /// A role, and the fingerprint of the user key that has it.
 pub(crate) type Standing = (RoomRole, Bytes);
 
@@ -63,6 +69,8 @@ pub(crate) struct RestoredRoom {
     hashes: BTreeSet<[u8; 32]>,
     /// The height and the signed time of the last event that changed each user's membership.
     last_changes: BTreeMap<String, (u64, u64)>,
+    /// The time of the restore, if the roster may have grown since.
+    restored_ms: Option<u64>,
 }
 
 /// What a restore has lost about one user of a room.
@@ -116,6 +124,11 @@ impl RestoredRoom {
             }
         }
         room
+    }
+
+    /// Marks the roster as that of an open cluster, whose last restore has begun `history`.
+    pub fn in_history(self, history: u64) -> Self {
+        Self { restored_ms: (history > 0).then_some(history), ..self }
     }
 
     pub fn contains(&self, event: &KeptEvent) -> bool {
@@ -190,7 +203,7 @@ impl RestoredRoom {
                 RosterOp::Role if self.has_outdated(event) => continue,
                 RosterOp::Role => event.role(),
                 // The access log ends the earlier key.
-                RosterOp::Remove if !event.returning_key.is_empty() => {
+                RosterOp::Remove if replaces_key(event) => {
                     has_returned |= hit.is_some();
                     continue;
                 }
@@ -214,11 +227,13 @@ impl RestoredRoom {
         lost
     }
 
-    /// Returns whether the roster has changed a member after a lost change of the role, as it may have since an earlier
-    /// restore.
+    /// Returns whether the roster has changed a member after a lost change of the role, as it may have since this restore
+    /// or an earlier one.
     fn has_outdated(&self, event: &RosterEvent) -> bool {
         self.last_changes.get(&event.subject_user).is_some_and(|(height, changed_ms)| {
-            *height >= event.height || *changed_ms > event.created_ms.saturating_add(CLOCK_SKEW_MAX_MS)
+            *height >= event.height
+                || *changed_ms > event.created_ms.saturating_add(CLOCK_SKEW_MAX_MS)
+                || self.restored_ms.is_some_and(|restored_ms| *changed_ms > restored_ms.max(event.created_ms))
         })
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use unibus_proto::id::{ClusterId, Handle};
+use unibus_proto::id::{ClusterId, DeviceId, Handle};
 use unibus_proto::signed::Document;
 use unibus_proto::v1::{self, ActorProof, ClosedStatus, DeviceBundle, HandInRequest, Signed};
 use unibus_trust::{VerifiedDevice, verify_bundle};
@@ -50,9 +50,12 @@ impl Journals {
         for request in handed_in {
             match request.map_err(|error| error.message).and_then(|it| verify(client.cluster_id(), status.history, &it))
             {
-                Ok((user, journal)) => {
-                    let known_until_ms: &mut u64 = known_until.entry(user.clone()).or_default();
-                    *known_until_ms = journal.access_checked_ms.min(status.history).max(*known_until_ms);
+                Ok((user, device, journal)) => {
+                    // An earlier command of the operator has handed in this machine's journal too.
+                    if device != client.identity().device_id() || journal.access_checked_ms > log.checked_ms {
+                        let known_until_ms: &mut u64 = known_until.entry(user.clone()).or_default();
+                        *known_until_ms = journal.access_checked_ms.min(status.history).max(*known_until_ms);
+                    }
                     foreign.push((user, journal));
                 }
                 Err(why) => plan.warnings.push(format!("a journal is left out: {why}")),
@@ -100,16 +103,20 @@ async fn find_holders(cluster: &ClosedCluster<'_>, status: &ClosedStatus, plan: 
     holders
 }
 
-/// Returns a journal that was handed in, and its user.
-fn verify(cluster: ClusterId, history: u64, request: &HandInRequest) -> Result<(Handle, v1::Journal), String> {
+/// Returns a journal that was handed in, with its user and device.
+fn verify(
+    cluster: ClusterId,
+    history: u64,
+    request: &HandInRequest,
+) -> Result<(Handle, DeviceId, v1::Journal), String> {
     let (Some(signed), Some(actor)) = (&request.journal, &request.actor) else {
         return Err("its node no longer holds it".into());
     };
-    let (user, _, journal) = verify_signer::<v1::Journal>(cluster, signed, actor)?;
+    let (user, device, journal) = verify_signer::<v1::Journal>(cluster, signed, actor)?;
     if journal.history != history {
         return Err(format!("{user} has handed it in after another restore"));
     }
-    Ok((user, journal))
+    Ok((user, device.id, journal))
 }
 
 /// Checks that the device in `actor` has signed a document. Returns its user, the device and the document.

@@ -20,6 +20,9 @@ pub struct Plan {
     pub warnings: Vec<String>,
     /// The steps that remain for a person.
     pub left: Vec<Left>,
+    /// The further steps that remain if nothing signs the notice, in order. This machine then refuses the rooms that have
+    /// lost a change, and [`repeat`](super::repeat) does nothing.
+    pub by_hand: Vec<Left>,
 
     /// The records to append, and the height of the first.
     pub(super) records: Vec<v1::AccessRecord>,

@@ -10,10 +10,10 @@ use unibus_proto::v1::journal_gift::Gift;
 use unibus_proto::v1::{self, DeviceBundle, JournalGift, RoomRole, StateKind, UserStatus};
 
 use super::plan::Left;
-use super::rooms::RoomChanges;
+use super::rooms::{RoomChanges, add_command, readmit_command};
 use crate::bus::{invalid_error, parse_subject};
 use crate::journal::replay::{LostMember, RestoredRoom};
-use crate::rpc::journal::{describe_loss, role_name};
+use crate::rpc::journal::describe_loss;
 use crate::{Error, ErrorCode, Handover, Unibus};
 
 /// The result of [`repeat`].
@@ -29,7 +29,8 @@ pub struct Repeated {
 }
 
 /// Repeats the removals, additions, readmissions and hand-overs that this machine had signed and the cluster's last restore
-/// has lost. Also gives new devices their keys, and signs the schedules again that it had resumed.
+/// has lost, and the removals and demotions of other admins that the opening has barred. Also gives new devices their keys,
+/// and signs the schedules again that it had resumed. Without a signed notice it does nothing: see `Plan::by_hand`.
 ///
 /// The journal is that of the first bus. Each change is made by the user who had made it, or else by the first of `buses`
 /// that may. A bus that cannot sign in is left out. Safe to repeat.
@@ -165,7 +166,7 @@ impl<'a> Repeater<'a> {
                 Ok(shared) => (Ok(true), shared.map(|_| false)),
                 Err(error) => (Err(error), Ok(false)),
             };
-            let command = format!("unibusctl room member add {subject} {user} --role {}", role_name(*role));
+            let command = add_command(subject.as_str(), user.as_str(), *role);
             self.note(format!("add {user} to {subject}"), command, added);
             self.note(format!("give {user} the keys of {subject}"), share_command(subject, user), shared);
             return Ok(());
@@ -176,7 +177,7 @@ impl<'a> Repeater<'a> {
                 Box::pin(async move { bus.readmit_to_room(subject, user, key, &mut Handover::default()).await })
             });
             let readmitted = readmitted.await?.map(|()| true);
-            let command = format!("unibusctl user readmit {user} --key {user}.pub");
+            let command = readmit_command(user.as_str());
             self.note(format!("readmit {user} to {subject} with the new key"), command, readmitted);
         }
         // A role that was lowered and raised again has a bar, which only an event clears.
@@ -235,15 +236,13 @@ impl<'a> Repeater<'a> {
             self.by_anyone("", end).await?.ok();
         }
 
-        let Some((left, by)) = lost.loss.as_ref().filter(|(_, by)| by.kept.is_own || lost.giver.is_some()) else {
-            return Ok(());
-        };
+        let Some((left, by)) = &lost.loss else { return Ok(()) };
         // `admit` has raised the role again.
         if !lost.is_removed() && lost.wanted.as_ref().is_some_and(|(role, _)| role > left) {
             return Ok(());
         }
         let reduced = self.by_anyone(&by.event.actor_user, |bus| {
-            Box::pin(bus.client.repeat_loss(*id, user.as_str(), member.membership, *left))
+            Box::pin(bus.client.repeat_loss(*id, &by.event, member.membership, *left))
         });
         if let Ok(true) = reduced.await? {
             self.repeated.done.push(describe_loss(subject.as_str(), user.as_str(), *left).0);

@@ -15,7 +15,7 @@ use unibus_trust::access::{AccessLog, Effect};
 use super::Opening;
 use super::access::AccessPlan;
 use super::journals::{CONCURRENT_READS, Journals, verify_signer};
-use super::plan::{Change, Plan};
+use super::plan::{Change, Left, Plan};
 use crate::Error;
 use crate::journal::CLOCK_SKEW_MAX_MS;
 use crate::journal::replay::{KeptEvent, LostMember, RestoredRoom, Standing, by_room};
@@ -89,37 +89,61 @@ pub(super) async fn plan_bars(
     let restored: Vec<_> = stream::iter(rooms).map(fetch).buffered(CONCURRENT_READS).try_collect().await?;
 
     for (room, restored) in restored.into_iter().filter(|(_, restored)| !restored.subject.is_empty()) {
+        let subject = &restored.subject;
         let own = changes.events.entry(room).or_default();
+        // An addition moves no pin.
+        let mut pinned = own.iter().filter(|it| it.event.op() != RosterOp::Add);
+        if pinned.any(|it| changes.period.contains(&it.kept.learnt_ms) && !restored.contains(it)) {
+            let what = format!("this device refuses {subject}, because no signed notice confirms the restore");
+            plan.by_hand.push(Left { what, command: format!("unibusctl room accept-restore {subject}") });
+        }
         let foreign = entitled_events(&restored, own, foreign.remove(&room).unwrap_or_default());
         own.extend(foreign.clone());
         plan.foreign_events.events.extend(foreign.iter().map(|it| it.kept.clone()));
 
-        let subject = &restored.subject;
+        // A successor takes over from a member, so hand-overs come before removals.
+        let mut member_steps = Vec::new();
         for lost in changes.lost_members(room, &restored) {
             let user = lost.user.as_str();
             if let Some((role, by)) = &lost.loss {
                 let is_foreign = foreign.iter().any(|it| it.hash == by.hash);
-                plan.changes.push(Change::loss(
-                    describe_loss(subject, user, *role).0,
-                    &by.event.actor_user,
-                    is_foreign,
-                ));
+                let (text, command) = describe_loss(subject, user, *role);
+                member_steps.push(Left { what: format!("only the nodes enforce \"{text}\""), command });
+                plan.changes.push(Change::loss(text, &by.event.actor_user, is_foreign));
                 plan.bars.push(v1::Bar { room_id: room.to_bytes(), user: user.into(), role: (*role).into() });
             }
-            if let (Some(giver), Some((role, _))) = (&lost.giver, &lost.wanted)
+            if let (Some(giver), Some((role, key))) = (&lost.giver, &lost.wanted)
                 && lost.loss.as_ref().is_none_or(|(left, _)| role > left)
             {
-                plan.changes.push(Change::gain(format!("make {user} {} of {subject}", role_name(*role)), giver));
+                let (text, role_command) = describe_loss(subject, user, *role);
+                let command = match lost.restored.as_ref().filter(|_| !lost.is_removed()) {
+                    None => add_command(subject, user, *role),
+                    Some(member) if member.standing.1 != *key => readmit_command(user),
+                    Some(_) => role_command,
+                };
+                member_steps.push(Left { what: format!("\"{text}\" is not repeated"), command });
+                plan.changes.push(Change::gain(text, giver));
             }
         }
         for gift in changes.gifts.get(&room).into_iter().flatten() {
             if let Some(Gift::HandOver(hand_over)) = &gift.gift {
                 let text = format!("hand {subject} over from {} to {}", hand_over.from, gift.user);
+                let command = format!("unibusctl user hand-over {} --to {}", hand_over.from, gift.user);
+                plan.by_hand.push(Left { what: format!("\"{text}\" is not repeated"), command });
                 plan.changes.push(Change::gain(text, &gift.actor));
             }
         }
+        plan.by_hand.extend(member_steps);
     }
     Ok(())
+}
+
+pub(super) fn add_command(subject: &str, user: &str, role: RoomRole) -> String {
+    format!("unibusctl room member add {subject} {user} --role {}", role_name(role))
+}
+
+pub(super) fn readmit_command(user: &str) -> String {
+    format!("unibusctl user readmit {user} --key {user}.pub")
 }
 
 /// Returns the events of other machines' journals that a device of an active user has signed, and that may take a right

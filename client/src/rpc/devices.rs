@@ -118,7 +118,8 @@ impl Client {
         Ok(published)
     }
 
-    /// Returns the devices that the list of the user key `key` names as revoked, and those of `ending`.
+    /// Returns the devices that the list of the user key `key` names as revoked or that the access log has ended, and
+    /// those of `ending`.
     pub(crate) async fn revoked_devices(
         &self,
         user: &Handle,
@@ -130,6 +131,10 @@ impl Client {
         let list = signed.and_then(|it| it.verify::<DeviceList>(self.cluster_id(), &[&answer.user_key]).ok());
         let revoked = list.unwrap_or_default().ended.into_iter().filter(|it| it.reason() == DeviceEnd::Revoked);
         let mut devices: Vec<_> = revoked.filter_map(|it| DeviceId::from_bytes(&it.device_id).ok()).collect();
+        // A restored list may still name a device that the replayed log has ended.
+        let listed = answer.bundles.iter().filter_map(|bundle| bundle.decode_unverified::<DeviceBundle>().ok());
+        let listed = listed.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok());
+        devices.extend(listed.filter(|device| self.has_ended(KeyId::of_device(&key, &device.0))));
         if let Ending::Devices(named) = ending {
             devices.extend(named);
         }

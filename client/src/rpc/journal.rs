@@ -153,7 +153,7 @@ impl Client {
             let is_last = page.is_complete || page.entries.is_empty();
             entries.extend(page.entries);
             if is_last {
-                return Ok(RestoredRoom::of(&entries));
+                return Ok(RestoredRoom::of(&entries).in_history(self.core.history.load(Ordering::Relaxed)));
             }
         }
     }
@@ -202,21 +202,23 @@ impl Client {
             for (member, role, by) in restored.losses(&events) {
                 let user = &by.event.subject_user;
                 let (what, command) = describe_loss(&restored.subject, user, role);
-                self.report_repeat(&what, &command, self.repeat_loss(room, user, member.membership, role).await)?;
+                self.report_repeat(&what, &command, self.repeat_loss(room, &by.event, member.membership, role).await)?;
             }
         }
         journal.settle(&place, Some(&self.identity().handle), history);
         Ok(())
     }
 
-    /// Removes a member, or lowers the role to `role`, unless that `membership` has ended. Returns whether it has.
+    /// Removes the member of a `lost` event, or lowers the role to `role`, unless that `membership` has ended. Returns
+    /// whether it has.
     pub(crate) async fn repeat_loss(
         &self,
         room: RoomId,
-        user: &str,
+        lost: &RosterEvent,
         membership: u64,
         role: RoomRole,
     ) -> Result<bool, Error> {
+        let user = lost.subject_user.as_str();
         let op = match role {
             RoomRole::Unspecified if user == self.identity().handle.as_str() => RosterOp::Leave,
             RoomRole::Unspecified => RosterOp::Remove,
@@ -224,7 +226,13 @@ impl Client {
         };
         let change = |chain: &RosterChain| {
             chain.members.membership_of(user).filter(|current| current.0 == membership && current.1 > role)?;
-            Some(RosterEvent { op: op.into(), subject_user: user.into(), role: role.into(), ..RosterEvent::default() })
+            let mut event =
+                RosterEvent { op: op.into(), subject_user: user.into(), role: role.into(), ..<_>::default() };
+            // Without the new root's key, the removal of a replaced root would opt the room out of a spare admin.
+            if op == RosterOp::Remove {
+                event.returning_key.clone_from(&lost.returning_key);
+            }
+            Some(event)
         };
         Ok(self.append_optional_event(&room.into(), None, change).await?.is_some())
     }

@@ -8,7 +8,9 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::Sealer;
 use unibus_client::internal::open_sealed;
-use unibus_client::{Client, Consumer, Error, Item, Message, RoomSettings, Start, SubscribeOptions, Subscription};
+use unibus_client::{
+    Client, Consumer, Error, ErrorCode, Item, Message, RoomSettings, Start, SubscribeOptions, Subscription,
+};
 use unibus_host::files::Identity;
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
@@ -135,7 +137,11 @@ impl Survivors {
         self.held = fetch(&self.worker, lost.len()).await?;
 
         self.say().await?;
-        self.admin.client.remove_member(subject(SECRETS), &self.removed.client.identity().handle).await?;
+        match self.admin.client.remove_member(subject(SECRETS), &self.removed.client.identity().handle).await {
+            // The admin's device has repeated the removal after an earlier restore.
+            Err(error) if error.code == ErrorCode::UserNotFound => {}
+            removed => drop(removed?),
+        }
         let owner = &self.reader.client;
         let fill = |bytes: &mut [u8]| self.random.fill(bytes);
         let device = owner.identity().add_device(owner.cluster_id(), 1, fill, |_| ());
@@ -160,7 +166,11 @@ impl Survivors {
 
         self.say().await?;
         survived.member_reads = self.reader.opens_last().await?;
-        survived.removed_reads = self.removed.opens_last().await?;
+        survived.removed_reads = match self.removed.opens_last().await {
+            // The admin's device withholds the keys at once, and repeats the removal in the background.
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => false,
+            opens => opens?,
+        };
         Ok(survived)
     }
 

@@ -247,7 +247,7 @@ impl World {
     async fn has_open_jobs(&self, user: User, room: &str) -> Checked<bool> {
         let bus = self.bus(user);
         let backlog = self.site.insist(async || bus.backlog(room, CONSUMER).await).await?;
-        Ok(backlog.undelivered + backlog.running + backlog.waiting > 0)
+        Ok(backlog.undelivered > 0 || backlog.running > 0 || backlog.waiting > 0)
     }
 
     /// Lets a worker freeze with a job that another one then gives up, and has the first worker report late. Then checks

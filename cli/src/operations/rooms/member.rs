@@ -99,7 +99,8 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     cx.confirm(&consequence, user.as_str())?;
     let queue = client.room(subject).await.ok().filter(|room| room.until_acked);
     let unfinished = if queue.is_some() { unfinished_consumers(client, subject, user).await } else { None };
-    let done = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"))?;
+    let removed = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"));
+    let done = removed.map_err(|failure| with_non_member_remedy(failure, subject))?;
     for name in unfinished.unwrap_or_default() {
         cx.warn(WarningCode::JobsLeft.with(format!(
             "consumer {name} of {user} has unfinished jobs, which the work queue keeps until the consumer is \
@@ -271,6 +272,14 @@ fn describe_shared_history(given: &GivenHistory, subject: &Subject, user: &Handl
             )
         }
     }
+}
+
+/// Adds a remedy to the failure to remove a user who is not a member of the room.
+fn with_non_member_remedy(failure: Failure, subject: &Subject) -> Failure {
+    if failure.code == ErrorCode::UserNotFound.as_str() {
+        return failure.remedy(format!("unibusctl room member list {subject}"));
+    }
+    failure
 }
 
 /// Adds a remedy to the failure to add an unknown user or one with a pending invitation. It does not reveal whether an

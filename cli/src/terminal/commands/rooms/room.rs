@@ -94,7 +94,10 @@ async fn accept_restore(cx: &Context, subject: &Subject, out: Output) -> Result<
     let words = match sealer.restored_roster(subject).await.during(&step)? {
         Some(roster) => {
             let members: Vec<_> = roster.members.iter().map(ToString::to_string).collect();
-            let readers = format!("{} can read what this device publishes to {subject}", members.join(", "));
+            let readers = format!(
+                "{} can read what this device publishes to {subject}, except those who have lost their access",
+                members.join(", ")
+            );
             cx.confirm_loss(&format!("with the restored roster, {readers}"), subject.as_str())?;
             sealer.accept_restored(&roster).await.during(&step)?;
             check_saved(&sealer, &step).await?;

@@ -12,6 +12,9 @@ use super::file::{Row, Vectors};
 use crate::log::*;
 use crate::people::*;
 
+/// Questions about a log, each with its expected answer.
+type ExpectedAnswers<'a> = &'a [(&'a str, &'a str)];
+
 pub fn all() -> Vectors {
     let mut vectors = Vectors { cluster: hex::encode(CLUSTER.0), ..Vectors::default() };
     for name in ["recovery", "recovery-2", "alice", "bob", "carol", "eve", "mallory", "renewed", "token", "token-2"] {
@@ -616,7 +619,7 @@ fn about_departures(vectors: &mut Vectors) {
     let with_eve = &log.by(alice, [admin(eve)]);
     let invited = &log.by(alice, [invite("carol", token)]);
 
-    let rows: [(&str, Log, &[(&str, &str)]); 13] = [
+    let rows: [(&str, Log, ExpectedAnswers<'_>); 13] = [
         ("a user whom a doubted admin adds", with_eve.clone(), &[("certified eve", "no")]),
         ("a user whom that user adds", with_eve.by(eve, [member(bob)]), &[("certified bob", "no")]),
         (

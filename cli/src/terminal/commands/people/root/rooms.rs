@@ -56,7 +56,7 @@ pub async fn offer_spare_admin(
     }
 
     let subjects: Vec<_> = rooms.iter().map(Subject::as_str).collect();
-    out.notify(format!("your rooms without the spare admin: {}", subjects.join(", ")));
+    out.notify(format!("your rooms that are to get the spare admin: {}", subjects.join(", ")));
     let consequence = format!(
         "{name} will be an admin of these rooms, and can read them, including all earlier messages that you can read"
     );
