@@ -270,8 +270,10 @@ fn an_invitee_learns_the_head_and_spends_the_invitation_unless_it_is_withdrawn()
     simulate(async {
         let (cluster, root, _) = cluster_with_log(3).await;
         let service = cluster.service(2);
-        let (carol, dave) = (identity("carol"), identity("dave"));
-        let (of_carol, of_dave) = (invite(&root, "carol").await, invite(&root, "dave").await);
+        let carol = identity("carol");
+        let dave = identity("dave");
+        let of_carol = invite(&root, "carol").await;
+        let of_dave = invite(&root, "dave").await;
 
         let after = accept(&service, &of_carol, &carol, Head::default()).await.unwrap().expect("another head");
         assert_eq!(after, head(&service).await);

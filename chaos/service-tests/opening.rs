@@ -79,7 +79,8 @@ impl Operator {
 
     async fn notice(&self) -> RestoreNotice {
         let access = Some(head(&self.service).await).filter(|head| head.height > 0).map(AccessHead::from);
-        let (history, signatures) = (self.history, Vec::new());
+        let history = self.history;
+        let signatures = Vec::new();
         let mut notice = RestoreNotice { history, lost_from_ms: 1_000, lost_until_ms: now_ms(), signatures, access };
         notice.signatures.push(authority_signature(&notice.signed_bytes(CLUSTER)).into());
         notice
@@ -180,7 +181,8 @@ fn a_journal_is_taken_only_from_a_key_that_the_backup_knows_and_only_in_this_his
         let carol = identity("carol");
         append(&root, vec![revocation(&carol)]).await.unwrap();
         let operator = Operator::close(&cluster).await;
-        let (service, history) = (cluster.service(1), operator.history);
+        let service = cluster.service(1);
+        let history = operator.history;
 
         let probe = service.hand_in(HandInRequest::default()).await.unwrap();
         assert_eq!(probe, HandInResponse { access_height: 2, lost_from_ms: 1_000, history });

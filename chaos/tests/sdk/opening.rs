@@ -251,7 +251,8 @@ fn the_operators_journal_replays_gains_and_losses_and_ends_invitations() {
                 key.fill(byte)
             })
         };
-        let (used, open) = (token("erin", 1), token("finn", 2));
+        let used = token("erin", 1);
+        let open = token("finn", 2);
         let terms = InvitationTerms::new(vec![(room(), RoomRole::Reader)], Duration::from_secs(3_600));
         for token in [&used, &open] {
             Box::pin(site.alice.keys().invite(token, &terms)).await.unwrap();

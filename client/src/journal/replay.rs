@@ -73,7 +73,7 @@ pub(crate) struct RestoredRoom {
     restored_ms: Option<u64>,
 }
 
-/// What a restore has lost about one user of a room.
+/// The changes about one user of a room that a restore has lost.
 #[derive(Clone)]
 pub(crate) struct LostMember {
     pub user: Handle,

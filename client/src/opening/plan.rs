@@ -3,7 +3,7 @@
 use unibus_proto::id::Handle;
 use unibus_proto::v1::{self, ClosedStatus};
 
-/// What an opening will do.
+/// The steps of an opening, and their result.
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
     /// The time of the restore, in milliseconds since the Unix epoch.

@@ -22,7 +22,7 @@ use crate::{Error, ErrorCode, Handover, Unibus};
 pub struct Repeated {
     /// The changes that were repeated, in words.
     pub done: Vec<String>,
-    /// What needs no step now, but is worth knowing, such as the rooms that the restore has lost.
+    /// Facts that need no step now, such as the rooms that the restore has lost.
     pub notes: Vec<String>,
     /// The changes that a person must repeat.
     pub left: Vec<Left>,

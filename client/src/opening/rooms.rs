@@ -22,7 +22,7 @@ use crate::journal::replay::{KeptEvent, LostMember, RestoredRoom, Standing, by_r
 use crate::rpc::closed::ClosedCluster;
 use crate::rpc::journal::{describe_loss, role_name};
 
-/// What this machine's journal has about rooms, for the period that a restore has lost.
+/// The changes of rooms in this machine's journal, for the period that a restore has lost.
 pub(super) struct RoomChanges {
     pub events: BTreeMap<RoomId, Vec<KeptEvent>>,
     pub gifts: BTreeMap<RoomId, Vec<JournalGift>>,

@@ -78,7 +78,7 @@ impl RoomCreation {
 pub(super) struct SignedCreation {
     pub creation: Creation,
     pub event: RosterEvent,
-    /// What the nodes say about the root, and the creator's certificates of version 0.3 or 0.4.
+    /// The root as the nodes report it, and the creator's certificates of version 0.3 or 0.4.
     pub creator: v1::GetCertificatesResponse,
 }
 

@@ -31,7 +31,7 @@ const KEPT_ROOMS_MAX: usize = 12_000;
 /// The longest pause after another admin has taken a height, in milliseconds. A random pause lets many admins take turns.
 const CONFLICT_PAUSE_MAX_MS: u64 = 250;
 
-/// What a change of access still needs at the log's head.
+/// The entries that a change of access still needs at the log's head.
 pub(crate) enum Plan {
     /// The caller seals these changes.
     Changes(Vec<AccessChange>),

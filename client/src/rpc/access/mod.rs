@@ -18,7 +18,7 @@ use unibus_trust::access::{AccessLog, Head};
 pub(crate) use self::appending::{Plan, keeping_rooms, user_change};
 use self::pin::AccessPin;
 
-/// What all handles of a client know of the access log.
+/// The state of the access log that all handles of a client share.
 #[derive(Default)]
 struct KnownAccess {
     verified: parking_lot::Mutex<Verified>,

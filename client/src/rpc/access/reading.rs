@@ -27,7 +27,7 @@ use crate::{Client, Error, ErrorCode, Reason};
 
 unary!(read access_read, "AccessService/ReadAccess", v1::ReadAccessRequest, v1::ReadAccessResponse);
 
-/// What the nodes have said about their log while it was read.
+/// The nodes' report about their log while it was read.
 struct Shown {
     head: Head,
     history: u64,
