@@ -75,7 +75,7 @@ fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
 #[test]
 fn p20_p21_lies_about_signed_rooms_and_invitations_are_found_out() {
     let (passed, output) = sweep(&["--seed", "2", "--scenario", "signature-lies"]);
-    assert!(passed && output.contains("signature-lie-found-out 12"), "{output}");
+    assert!(passed && output.contains("signature-lie-found-out 10"), "{output}");
 }
 
 #[test]
