@@ -126,9 +126,6 @@ pub const SPAN_CROSSES_OUTAGE: &str = "span-crosses-outage";
 /// Planted bug: lets a revoked or demoted user seal entries of the access log, and so outrank their own end.
 pub const ENDED_KEY_RETURNS: &str = "ended-key-returns";
 
-/// Planted bug: leaves an invitation open in the access log after it was accepted.
-pub const SPENT_TOKEN_ACCEPTED: &str = "spent-token-accepted";
-
 /// Planted bug: takes entries of the access log for which no seal vouches.
 pub const UNSEALED_TAIL_COUNTS: &str = "unsealed-tail-counts";
 

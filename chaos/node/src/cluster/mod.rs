@@ -266,6 +266,20 @@ impl Cluster {
 
     /// Starts a node that is down.
     pub fn start(&self, id: NodeId) {
+        self.start_with(id, self.inner.store.clone());
+    }
+
+    /// Gives up all other nodes, and starts `survivor`, which is down, as the only node of a closed cluster. It has lost
+    /// contact with the others after `lost_from_ms`.
+    pub fn recover(&self, survivor: NodeId, lost_from_ms: u64) {
+        for lost in self.ids().into_iter().filter(|id| *id != survivor) {
+            self.kill(lost, false);
+            self.retire(lost);
+        }
+        self.start_with(survivor, StoreConfig { recover: true, lost_from_ms, ..self.inner.store.clone() });
+    }
+
+    fn start_with(&self, id: NodeId, store: StoreConfig) {
         let Inner { handle, hub, seed, .. } = &*self.inner;
         let (env, node, key, domain, life, joins) = {
             let mut state = self.lock();
@@ -286,14 +300,8 @@ impl Cluster {
         let mut planned = self.inner.planned.clone();
         let join = joins.is_some();
         planned.nodes.extend(joins);
-        let config = NodeConfig {
-            node,
-            plan: planned,
-            join,
-            data_dir: PathBuf::from(DATA_DIR),
-            store: self.inner.store.clone(),
-            version: "sim".into(),
-        };
+        let config =
+            NodeConfig { node, plan: planned, join, data_dir: PathBuf::from(DATA_DIR), store, version: "sim".into() };
         let _detached = handle.spawn_in(domain, async move {
             let why = match cluster.open(id, env, config, key).await {
                 Ok(node) => {

@@ -1,4 +1,4 @@
-//! Backups, restores, and the opening of a restored cluster.
+//! Backups, restores, recoveries, and the opening of the cluster afterwards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use unibus_client::ErrorCode;
 use unibus_client::opening::Opening;
+use unibus_proto::id::NodeId;
 use unibus_proto::v1::UserStatus;
 use unibus_sim::backups;
 use unibus_sim_node::cluster::Saved;
+use unibus_sim_node::sim::filesystem::Filesystem;
 use unibus_sim_node::sim::grpc::authority_signature;
 
 use super::rooms::room_role;
@@ -58,15 +60,32 @@ impl World {
         Ok(true)
     }
 
-    /// Replaces all nodes with those of the backup, once the operator's device knows the whole access log. Returns the
-    /// model of the lost cluster.
-    pub async fn lose_cluster(&mut self, operator: &Bus) -> Checked<Model> {
+    /// Loses all nodes but `survivor`, which continues alone from `disk`, a copy from the time of the backup. The model
+    /// does not follow, so a restore must come next.
+    pub async fn recover_cluster(&mut self, operator: &Bus, survivor: NodeId, disk: Filesystem) -> Checked {
+        self.prepare_loss(operator).await?;
+        let backup = self.backup.as_ref().expect("the step has a backup");
+        let lost_from_ms = backup.saved.record.source.as_ref().map_or(0, |source| source.time_ms);
+        self.site.cluster.replace_disk(survivor, disk);
+        self.site.cluster.recover(survivor, lost_from_ms);
+        self.site.disturb(Duration::ZERO);
+        Ok(self.site.heal().await?)
+    }
+
+    /// Checks the nodes a last time, and lets the operator's device read the whole access log.
+    async fn prepare_loss(&self, operator: &Bus) -> Checked {
         self.site.heal().await?;
         self.check_sound()?;
         self.site.insist(async || operator.client().access_log().await).await?;
-
-        let backup = self.backup.as_ref().expect("the step has a backup");
         self.site.witness.lock().was_restored = true;
+        Ok(())
+    }
+
+    /// Replaces all nodes with those of the backup, once the operator's device knows the whole access log. Returns the
+    /// model of the lost cluster.
+    pub async fn lose_cluster(&mut self, operator: &Bus) -> Checked<Model> {
+        self.prepare_loss(operator).await?;
+        let backup = self.backup.as_ref().expect("the step has a backup");
         let lost = self.site.cluster.clone();
         lost.ids().into_iter().for_each(|id| lost.kill(id, false));
         self.site.cluster = lost.successor(&backup.saved).await.map_err(|what| Broken { rule: Rule::Kept, what })?;

@@ -251,7 +251,8 @@ impl Draft<'_> {
                 None => self.end_for_good(loss),
             },
             LossKind::Grant(grant) if loss.user.starts_with('@') || self.user(&loss.user).is_some() => {
-                let (principal, grant) = (loss.user.clone(), Some(grant.clone()));
+                let principal = loss.user.clone();
+                let grant = Some(grant.clone());
                 vec![AccessGrant { principal, grant, is_removal: true, kept_rooms: kept_rooms() }.into()]
             }
             LossKind::Grant(_) => Vec::new(),

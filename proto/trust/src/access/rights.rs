@@ -133,7 +133,8 @@ impl Rights {
     ) {
         let fingerprint = sha256(&after.user_key);
         let id = KeyId::of(&fingerprint);
-        let (at_ms, height) = (step.created_ms, step.head.height);
+        let at_ms = step.created_ms;
+        let height = step.head.height;
         let same_key = before.filter(|before| before.user_key == after.user_key);
         if let (Some(before), None) = (before, same_key) {
             self.statuses.insert(key_id(before), KeyStatus::Ended { at_ms });

@@ -331,9 +331,7 @@ impl Draft<'_> {
         let spent = LoggedKey { accepted_by: key_id(&member).to_bytes(), ..LoggedKey::default() };
         self.writes.keys.insert(invitation, spent);
         self.writes.users.insert(user.clone(), member);
-        if !mutants::is(mutants::SPENT_TOKEN_ACCEPTED) {
-            self.writes.invitations.insert(user.clone(), None);
-        }
+        self.writes.invitations.insert(user.clone(), None);
         Ok(Effect::Accepted { user, user_key, invitation })
     }
 

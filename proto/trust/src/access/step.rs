@@ -38,7 +38,8 @@ impl Step {
         signer_fingerprint: [u8; 32],
         authority: Authority,
     ) -> Self {
-        let (effects, kept) = (Vec::new(), Vec::new());
+        let effects = Vec::new();
+        let kept = Vec::new();
         Self { head, created_ms, signer, authority, changes_sealers: false, effects, kept, signer_fingerprint }
     }
 }

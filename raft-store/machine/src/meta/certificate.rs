@@ -358,7 +358,7 @@ pub(crate) fn check_creator_entitlement(rows: &dyn Rows, creator: &Handle, subje
         let message = format!(
             "{creator} may not create {subject}: services would trust the room because of a role or grant that {creator} \
              no longer has. An admin can allow it with `unibusctl grant add {creator} create {subject}`, or end that \
-             trust with `unibusctl trust init --user {creator}`"
+             trust with `unibusctl trust init`"
         );
         reject(ErrorCode::Forbidden, message)
     })
