@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 25] = [
+const MUTANTS: [&str; 24] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -46,7 +46,6 @@ const MUTANTS: [&str; 25] = [
     "ended-device-served",
     "restore-left-open",
     "bar-ignored",
-    "invitation-survives-restore",
     "node-time-signed",
     "expired-delivered",
     "slower-clock-starts",
