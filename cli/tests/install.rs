@@ -67,6 +67,16 @@ impl Site {
         self.ok(&format!("{}; rm -r data/n{number}", stop_command(number)));
     }
 
+    /// Runs `install` until it has printed `words`, and returns all that it has printed.
+    #[track_caller]
+    fn interrupt_install_at(&self, options: &str, words: &str) -> String {
+        self.ok(&format!(
+            "{INSTALL} {options} >waits 2>&1 & trap \"kill $!\" EXIT
+             timeout 90 sh -c 'until grep -q \"{words}\" waits; do sleep 0.3; done' || {{ cat waits; false; }}
+             cat waits"
+        ))
+    }
+
     fn user_connections(&self, name: &str) -> String {
         self.ok(&format!("unibusctl config effective --node {name} | awk '/^limits.user_connections/ {{ print $2 }}'"))
     }
@@ -85,6 +95,8 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     site.refuses(INSTALL, "--admin NAME");
     site.ok("mkdir -p data/n2/wal");
     site.refuses(&format!("{INSTALL} --admin ann"), "has the data of another node");
+    site.ok("mv data/n2/wal data/n2/photos");
+    site.refuses(&format!("{INSTALL} --admin ann"), "has other files, expected a directory for the node alone");
     assert_eq!(site.ok("rm -r data; ls"), "cluster.toml\nhosts\n", "a refusal changes nothing");
 
     site.list(&[1, 2], "user_connections = 600");
@@ -113,10 +125,7 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
 
     site.ok("unibusctl backup create backup");
     (1..=2).for_each(|number| site.lose_disk(number));
-    site.ok(&format!(
-        "{INSTALL} --admin ann >waits 2>&1 & trap \"kill $!\" EXIT
-         timeout 90 sh -c 'until grep -q \"^waiting for the cluster\" waits; do sleep 0.3; done'"
-    ));
+    site.interrupt_install_at("--admin ann", "^waiting for the cluster");
     assert_eq!(site.ok("find data hosts -name wal -o -name unibus-first-start"), "");
 
     site.ok("mv plan lost && unibus-node restore backup --hosts cluster.toml --ca lost/ca");
@@ -221,7 +230,10 @@ fn all_nodes_move_at_once_when_their_old_addresses_are_gone() {
     assert_eq!(site.ok("unibusctl node list").matches("127.0.0.2").count(), 6, "both addresses of each node");
     assert_eq!(site.ok("unibusctl pub a.b two >&2 && unibusctl sub a.b --from earliest --until-end --raw"), "onetwo");
     assert_eq!(site.attention(), [""; 0]);
+    site.ok("UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials unibusctl whoami");
+    let root_bundle = site.ok("sha256sum plan/recovery.credentials");
     assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
+    assert_eq!(site.ok("sha256sum plan/recovery.credentials"), root_bundle);
     assert_eq!(
         site.ok("unibusctl profile show | grep -o '127.0.0.[0-9]*' | sort | xargs"),
         "127.0.0.21 127.0.0.22 127.0.0.23\n"
@@ -238,6 +250,85 @@ fn all_nodes_move_at_once_when_their_old_addresses_are_gone() {
     site.list(&[1, 2], "");
     assert_eq!(site.ok(INSTALL), "2 of 2 nodes are ready\n");
     assert_eq!(site.home.read("a.b"), "onetwo");
+}
+
+#[test]
+fn a_corrected_setting_reaches_the_node_that_it_has_left_unready() {
+    let site = Site::new();
+    site.list(&[1, 2, 3], "");
+    site.ok(&format!("{INSTALL} --admin ann"));
+    let other_nodes = "cat hosts/127.0.0.[23]/pid";
+    let before = site.ok(other_nodes);
+
+    site.ok("sed -i 's/^.store.$/&\\ndisk_low_bytes = \"900 TiB\"/' cluster.toml");
+    site.interrupt_install_at("", "^waiting for the nodes: n1 is not ready: takes no new messages");
+    assert_eq!(site.ok(other_nodes), before, "the bad setting stops at the first node");
+
+    site.list(&[1, 2, 3], "");
+    assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
+}
+
+#[test]
+fn a_node_that_does_not_start_is_explained_and_a_blank_disk_is_prepared() {
+    let site = Site::new();
+    site.list(&[1, 2, 3], "");
+    site.ok(&format!("{INSTALL} --admin ann && unibusctl room create a.b && unibusctl pub a.b one"));
+    site.lose_disk(3);
+    site.ok("mkdir -m 755 data/n3 data/n3/lost+found");
+
+    site.ok("cp hosts/127.0.0.3/prefix . && sed -i '1i UNIBUS_NODE_LOG=loud' hosts/127.0.0.3/prefix");
+    let said = site.interrupt_install_at("", "is not a log level");
+    assert!(said.contains("n3 (127.0.0.3): the node does not answer, and its log ends with:"), "{said}");
+
+    site.ok(&format!("mv prefix hosts/127.0.0.3 && {INSTALL}"));
+    assert_eq!(site.ok("unibusctl --node n3 sub a.b --from earliest --until-end --raw"), "one");
+}
+
+#[test]
+fn ssh_runs_no_remote_command_of_its_own_and_its_errors_arrive_whole() {
+    let site = Site::new();
+    site.list(&[1], "");
+    site.home
+        .file("ssh", "#!/bin/sh\necho \"$@\" >asked; printf 'remove the old key\\r\\nfailed.\\r\\n' >&2; exit 255");
+
+    let install = format!("chmod +x ssh; PATH=$PWD:$PATH {INSTALL} --admin ann");
+    site.refuses(&install, "n1 (127.0.0.1): remove the old key\n    failed.\n");
+
+    let asked = site.ok("cat asked");
+    for option in ["RemoteCommand=none", "RequestTTY=no", "ServerAliveInterval=15"] {
+        assert!(asked.contains(&format!("-o {option} ")), "{asked}");
+    }
+}
+
+#[test]
+fn steps_that_the_opening_leaves_end_the_command_with_code_3() {
+    let site = Site::new();
+    site.list(&[1], "");
+    site.ok(&format!("{INSTALL} --admin ann && unibusctl room create cards && unibusctl service new billing"));
+    site.ok("unibusctl room member role cards ann member --yes && unibusctl backup create backup");
+    // Only the root could repeat this change, and its bundle is lost.
+    site.ok("UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials unibusctl room member add cards billing");
+    site.lose_disk(1);
+    site.ok("rm plan/recovery.credentials && mv plan lost");
+    site.ok("unibus-node restore backup --hosts cluster.toml --ca lost/ca");
+
+    let said = site.home.fails(&Site::with_hosts(&format!("{INSTALL} --yes")), &[3]);
+
+    assert!(said.contains("run: unibusctl room member add cards billing"), "{said}");
+    assert!(said.contains("left to do: the steps that `unibusctl trust open` has named above"), "{said}");
+}
+
+#[test]
+fn the_bundle_of_the_root_follows_new_authorities() {
+    let site = Site::new();
+    site.list(&[1], "");
+    site.ok(&format!("{INSTALL} --admin ann"));
+
+    for renewal in ["authorities", "certificates", "retire"] {
+        site.ok(&format!("unibus-node plan --renew {renewal} && {INSTALL}"));
+    }
+
+    site.ok("UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials unibusctl whoami");
 }
 
 #[test]

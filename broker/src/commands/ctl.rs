@@ -22,7 +22,7 @@ pub(super) const CLI_PROGRAM_NAME: &str = "unibusctl";
 const QUESTION_TIMEOUT: &str = "8s";
 
 /// The exit code with which `unibusctl` says that it has done only a part of its work.
-const PARTIAL_EXIT_CODE: i32 = 3;
+pub(super) const PARTIAL_EXIT_CODE: i32 = 3;
 
 /// The extent to which a command has done its work.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,6 +108,11 @@ impl Ctl {
 
     /// Runs a command without questions, and returns its output. Its warnings are passed on.
     pub fn run(&self, arguments: &[&str]) -> Result<String, String> {
+        self.run_unconfirmed(&[&["--yes"], arguments].concat())
+    }
+
+    /// Like [`run`](Self::run), but every question of the command is declined.
+    pub fn run_unconfirmed(&self, arguments: &[&str]) -> Result<String, String> {
         self.attempt(arguments).map_err(|reported| reported.message)
     }
 
@@ -127,7 +132,7 @@ impl Ctl {
     fn attempt(&self, arguments: &[&str]) -> Result<String, Reported> {
         let uncoded = |message: String| Reported { message, ..Reported::default() };
         let mut command = Command::new(&self.program);
-        command.args(["--profile", &self.profile_name, "--yes"]).args(arguments).stdin(Stdio::null());
+        command.args(["--profile", &self.profile_name]).args(arguments).stdin(Stdio::null());
         let output = command.output().map_err(|error| uncoded(format!("run {}: {error}", self.program.display())))?;
         let said = String::from_utf8_lossy(&output.stderr);
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -189,6 +194,28 @@ impl Ctl {
         }
         let lacks_root = status.attention.is_some_and(|attention| attention.totals.contains_key("no-root"));
         Ok(ClusterView { members, statuses: status.nodes, problems: status.problems, lacks_root })
+    }
+
+    /// Fails while a node has joined only some of the Raft groups. The error tells its progress.
+    pub fn require_complete_membership(&self) -> Result<(), String> {
+        #[derive(Deserialize)]
+        struct List {
+            nodes: Vec<Progress>,
+            moving: Vec<String>,
+        }
+        #[derive(Deserialize)]
+        struct Progress {
+            name: String,
+            state: String,
+            groups_moved: u32,
+            groups: u32,
+        }
+
+        let list: List = self.ask(&["node", "list"])?;
+        let joining = list.nodes.iter().find(|node| node.state == "voter" && node.groups_moved < node.groups);
+        let Some(Progress { name, groups_moved, groups, .. }) = joining else { return Ok(()) };
+        let obstacle = list.moving.first().map(|why| format!("; {why}")).unwrap_or_default();
+        Err(format!("{name} has joined {groups_moved} of {groups} groups{obstacle}"))
     }
 
     /// Brings the plan up to date with the cluster, and returns the cluster's nodes. Fails if the plan is an outdated

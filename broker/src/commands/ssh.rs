@@ -10,6 +10,17 @@ use std::process::{Command, Stdio};
 use unibus_host::input::text::shell_word;
 use zeroize::Zeroizing;
 
+/// Options that take precedence over the operator's configuration. The first two give up on a host that is silent for
+/// 10 s before the login, or for 45 s after it. The others turn off what only suits interactive logins, as `scp` does.
+const OPTIONS: [&str; 6] = [
+    "ConnectTimeout=10",
+    "ServerAliveInterval=15",
+    "RemoteCommand=none",
+    "RequestTTY=no",
+    "PermitLocalCommand=no",
+    "ClearAllForwardings=yes",
+];
+
 /// The standard input of a command on a host.
 pub(super) enum Input<'a> {
     Nothing,
@@ -25,10 +36,11 @@ pub(super) fn run_as_root(host: &str, script: &str, input: Input<'_>) -> Result<
     run(host, &format!("sh -c {} {}", shell_word(elevate), shell_word(script)), input)
 }
 
-/// Runs a command on a host, and returns its output. The error is the last line of the command's errors.
+/// Runs a command on a host, and returns its output. The error is all that ssh and the command have written to
+/// standard error, which may be several lines.
 fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizing<String>, String> {
     let mut ssh = Command::new("ssh");
-    ssh.args(["-o", "ConnectTimeout=10", "--", host, command]);
+    ssh.args(OPTIONS.into_iter().flat_map(|option| ["-o", option])).args(["--", host, command]);
     ssh.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut ssh = ssh.spawn().map_err(|error| format!("run ssh: {error}"))?;
     let mut pipe = ssh.stdin.take().expect("it is piped");
@@ -47,8 +59,8 @@ fn run(host: &str, command: &str, input: Input<'_>) -> Result<Zeroizing<String>,
     let output = output.map_err(|error| format!("run ssh: {error}"))?;
     let said = Zeroizing::new(output.stdout);
     if !output.status.success() {
-        let errors = String::from_utf8_lossy(&output.stderr);
-        return Err(errors.trim().lines().last().map_or_else(|| output.status.to_string(), str::to_owned));
+        let errors = String::from_utf8_lossy(&output.stderr).trim().replace('\r', "");
+        return Err(if errors.is_empty() { output.status.to_string() } else { errors });
     }
     fed.map(|()| Zeroizing::new(String::from_utf8_lossy(&said).into_owned()))
 }

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use unibus_host::input::address;
 
-use super::wait;
+use super::hosts::Hosts;
+use super::wait::wait;
 use crate::commands::args::Install;
 use crate::commands::ctl::{ClusterView, Ctl};
 use crate::commands::plan as plan_command;
@@ -111,30 +112,31 @@ impl Changes {
     }
 
     /// Records the new addresses in the cluster. Returns false if no node was to move.
-    pub fn move_nodes(&self, ctl: &Ctl) -> Result<bool, String> {
+    pub fn move_nodes(&self, ctl: &Ctl, hosts: &Hosts) -> Result<bool, String> {
         for (to, _) in &self.moved {
             eprintln!("{}: moving to {}", to.name, to.host);
             let command = ["node", "move", &to.name, "--host", &to.host, "--peer-host", to.peer_host_or_host()];
-            wait(&format!("{} at its new address", to.name), || ctl.run(&command))?;
+            wait(hosts, &format!("{} at its new address", to.name), || ctl.run(&command))?;
         }
         let former: Vec<String> = self.moved.iter().map(|(_, from)| from.clone()).collect();
         ctl.update_profile(&self.new_client_addresses(), &former)?;
         if !self.moved.is_empty() {
-            eprintln!("note: credential bundles keep the former addresses until you run `unibusctl service refresh`");
+            eprintln!("note: services' bundles keep the former addresses until you run `unibusctl service refresh`");
         }
         Ok(!self.moved.is_empty())
     }
 
     /// Admits the new nodes one after another, each once it asks to join.
-    pub fn add_nodes(&self, ctl: &Ctl) -> Result<(), String> {
+    pub fn add_nodes(&self, ctl: &Ctl, hosts: &Hosts) -> Result<(), String> {
         for name in &self.added {
-            let asking = wait(name, || {
+            let asking = wait(hosts, name, || {
                 let found = ctl.view()?.members.into_iter().find(|member| member.name == *name && member.is_waiting());
                 found.ok_or_else(|| "it has not asked to join; check its log, and that the firewalls pass UDP".into())
             })?;
             eprintln!("{name}: joining, and copying the data");
             // This command may reach a node that has not heard the request yet.
-            wait(name, || ctl.run(&["node", "add", &asking.node_id.to_string()]))?;
+            wait(hosts, name, || ctl.run(&["node", "add", "--no-wait", &asking.node_id.to_string()]))?;
+            wait(hosts, name, || ctl.require_complete_membership())?;
         }
         Ok(())
     }

@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use unibus_host::input::text::shell_word;
-use unibus_raft_store::identity::WAL_DIR;
-
-use super::{Editions, edition_of, first_admin, pack};
+use super::{Editions, data_dir, edition_of, first_admin, pack};
 use crate::commands::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
 use crate::commands::ssh::{Input, run_as_root};
 use crate::setup::bundle::Bundle;
@@ -17,9 +15,10 @@ use crate::setup::plan::{self, Host, HostList, Ledger, PackOptions};
 const FORM_FILE: &str = "/run/unibus-first-start";
 /// A file that exists while the node runs with other settings than its bundle has.
 const RESTART_FILE: &str = "/run/unibus-restart";
-/// The only directory in which the package's unit lets the node write its data.
-const PACKAGE_DATA_DIR: &str = "/var/lib/unibus";
-const DROP_IN_DIR: &str = "/etc/systemd/system/unibus-node.service.d";
+/// Time for which a sound node may be unready, because its groups elect leaders.
+const ELECTION_TIME: Duration = Duration::from_secs(3);
+/// Number of lines that are shown from the log of a node that does not run. They cover one attempt to start it.
+const LOG_LINES: usize = 10;
 
 /// The hosts of a list, as far as they can be reached. It is empty if the operator deploys the bundle.
 #[derive(Default)]
@@ -35,6 +34,7 @@ struct Inspected {
     has_package: bool,
     has_node_toml: bool,
     has_data: bool,
+    has_foreign_files: bool,
     may_form: bool,
     needs_restart: bool,
     /// `None` if the host has no bundle, or a damaged one.
@@ -54,8 +54,9 @@ impl Hosts {
         }
 
         let mut problems = hosts.find_problems(ledger, out);
-        if required || hosts.reached.is_empty() {
-            problems.extend(hosts.unreached.values().map(|why| format!("{why}; expected ssh as root, or with sudo")));
+        if !hosts.are_all_reached() && (required || hosts.reached.is_empty()) {
+            problems.extend(hosts.unreached.values().cloned());
+            problems.push("expected ssh as root, or with sudo".into());
         }
         if hosts.reached.is_empty() {
             problems.push("without ssh, pass --bundle FILE, and deploy that file yourself".into());
@@ -79,14 +80,15 @@ impl Hosts {
     /// Fails if the host of a node with one of these `names` was left out.
     pub fn require_reached(&self, names: &[String]) -> Result<(), String> {
         let found = names.iter().find_map(|name| self.unreached.get(name));
-        found.map_or(Ok(()), |why| Err(format!("{why}; nothing was changed")))
+        found.map_or(Ok(()), |why| Err(format!("reach a host; nothing was changed:\n  {why}")))
     }
 
     pub fn are_all_reached(&self) -> bool {
         self.unreached.is_empty()
     }
 
-    /// Sends each host its bundle and any restored data, and starts its node.
+    /// Gives each host its data directory, its bundle and any restored data, and starts its node. A host that fails
+    /// does not keep these from the others.
     pub fn deploy(&mut self, out: &Path, packing: &PackOptions) -> Result<Editions, String> {
         // No host gets a bundle unless all can be written.
         let pack_for =
@@ -95,13 +97,12 @@ impl Hosts {
         let form_until = first_admin::permission_to_form(out);
 
         let mut editions = Editions::new();
+        let mut failures = Vec::new();
         for (host, bundle) in self.reached.iter_mut().zip(bundles) {
             editions.insert(host.entry.name.clone(), edition_of(&bundle));
-            host.send_bundle(bundle)?;
-            host.fill_with_restored_data(out)?;
-            host.start(form_until.as_deref())?;
+            failures.extend(host.deploy(bundle, out, form_until.as_deref()).err());
         }
-        Ok(editions)
+        if failures.is_empty() { Ok(editions) } else { Err(failures.join("\n")) }
     }
 
     pub fn withdraw_permission_to_form(&self) -> Result<(), String> {
@@ -112,27 +113,37 @@ impl Hosts {
     /// Restarts the nodes whose settings have changed, one at a time. `wait_until_healthy` is called between them.
     pub fn restart_for_new_settings(&self, wait_until_healthy: impl Fn() -> Result<(), String>) -> Result<(), String> {
         for host in self.reached.iter().filter(|host| host.needs_restart && self.are_all_reached()) {
-            eprintln!("{}: restarting with its new settings", host.entry.name);
-            let script = format!("systemctl restart unibus-node; rm {RESTART_FILE}");
-            host.run("restart the node", &script, Input::Nothing)?;
+            host.restart_for_new_settings()?;
             wait_until_healthy()?;
         }
         Ok(())
     }
 
-    /// Restarts the nodes that have new settings and are not ready, without waiting. They may listen on addresses that
-    /// are gone.
+    /// Restarts the nodes that have new settings and are not ready, without waiting. They may never become ready under
+    /// their former settings.
     pub fn restart_unready_nodes(&mut self) -> Result<(), String> {
-        for host in self.reached.iter_mut().filter(|host| host.needs_restart) {
-            let probe = format!("unibus-node probe readyz --bundle {INSTALLED_BUNDLE}");
-            if host.run("ask the node", &probe, Input::Nothing).is_err() {
-                eprintln!("{}: restarting with its new settings", host.entry.name);
-                let script = format!("systemctl restart --no-block unibus-node; rm {RESTART_FILE}");
-                host.run("restart the node", &script, Input::Nothing)?;
-                host.needs_restart = false;
-            }
+        let is_unready = |host: &Inspected| host.find_obstacle().is_ok_and(|obstacle| obstacle.is_some());
+        // All are chosen before the first restart, which could make a sound node unready.
+        let mut unready = Vec::from_iter(self.reached.iter_mut().filter(|host| host.needs_restart && is_unready(host)));
+        if !unready.is_empty() {
+            std::thread::sleep(ELECTION_TIME);
+            unready.retain(|host| is_unready(host));
+        }
+
+        for host in unready {
+            host.restart_for_new_settings()?;
+            host.needs_restart = false;
         }
         Ok(())
+    }
+
+    /// Prints why nodes are not ready, as their hosts tell it.
+    pub fn show_unready_nodes(&self) {
+        for host in &self.reached {
+            if let Some(why) = host.find_obstacle().unwrap_or_else(Some) {
+                eprintln!("{}", describe(&host.entry, &why));
+            }
+        }
     }
 
     /// Fails if a host was left out.
@@ -141,15 +152,17 @@ impl Hosts {
             return Ok(());
         }
         Err(format!(
-            "these hosts got no bundle, and no node was restarted for new settings:\n  {}\nrun this command again once \
-             they answer. If a host is lost for good, run `unibusctl node remove NAME`, and list a new host for that name",
+            "these hosts got no bundle, and no ready node was restarted for new settings:\n  {}\nrun this command \
+             again once they answer. If a host is lost for good, run `unibusctl node remove NAME`, and list a new host \
+             for that name",
             Vec::from_iter(self.unreached.values().cloned()).join("\n  ")
         ))
     }
 }
 
+/// Puts the names of a node and its host before `why`, and indents the further lines.
 fn describe(entry: &Host, why: &str) -> String {
-    format!("{} ({}): {why}", entry.name, entry.host)
+    format!("{} ({}): {}", entry.name, entry.host, why.replace('\n', "\n    "))
 }
 
 fn refuse(problems: &[String]) -> Result<(), String> {
@@ -161,11 +174,11 @@ fn refuse(problems: &[String]) -> Result<(), String> {
 
 impl Inspected {
     fn of(entry: &Host) -> Result<Self, String> {
-        let wal = shell_word(&entry.data_dir.join(WAL_DIR).to_string_lossy());
         let tests = [
             ("package", format!("systemctl cat unibus-node 2>/dev/null | grep -q {FORM_FILE}")),
             ("folder", format!("[ -e {INSTALLED_CONFIG} ]")),
-            ("data", format!("[ -e {wal} ]")),
+            ("data", data_dir::test_for_data(&entry.data_dir)),
+            ("foreign", data_dir::test_for_foreign_files(&entry.data_dir)),
             ("form", format!("[ -e {FORM_FILE} ]")),
             ("restart", format!("[ -e {RESTART_FILE} ]")),
         ];
@@ -180,6 +193,7 @@ impl Inspected {
             has_package: has("package"),
             has_node_toml: has("folder"),
             has_data: has("data"),
+            has_foreign_files: has("foreign"),
             may_form: has("form"),
             needs_restart: has("restart"),
             bundle: Bundle::parse(bundle).ok(),
@@ -192,10 +206,13 @@ impl Inspected {
         if !self.has_package {
             return Err("found no unibus package of this version; install it".into());
         }
-        if data_dir.is_relative()
-            || data_dir.to_string_lossy().contains(|it: char| it.is_whitespace() || "%\\\"'".contains(it))
-        {
-            return Err(format!("data_dir: found {data_dir:?}, expected an absolute path without spaces, quotes or %"));
+        data_dir::check_path(data_dir)?;
+        if self.has_foreign_files && !self.has_data {
+            return Err(format!(
+                "data_dir: {} has other files, expected a directory for the node alone, such as {}",
+                data_dir.display(),
+                data_dir.join("unibus").display()
+            ));
         }
         if self.has_node_toml && self.bundle.is_none() {
             return Err(format!(
@@ -253,9 +270,29 @@ impl Inspected {
     }
 
     fn run(&self, step: &str, script: &str, input: Input<'_>) -> Result<(), String> {
-        let Host { name, host, .. } = &self.entry;
-        let failed = |why| format!("{name} ({host}): {step}: {why}; once that is mended, run this command again");
-        run_as_root(host, script, input).map(drop).map_err(failed)
+        let failed = |why| {
+            let failure = describe(&self.entry, &format!("{step}: {why}"));
+            format!("{failure}\nonce that is mended, run this command again")
+        };
+        run_as_root(&self.entry.host, script, input).map(drop).map_err(failed)
+    }
+
+    /// Returns why the node is not ready, in its own words; `None` if it is ready. Fails if the host does not answer.
+    fn find_obstacle(&self) -> Result<Option<String>, String> {
+        let script = format!(
+            "if why=$(unibus-node probe readyz --bundle {INSTALLED_BUNDLE}); then exit 0; fi; echo found:unready; \
+             if [ -n \"$why\" ]; then echo \"$why\"; else echo the node does not answer, and its log ends with:; \
+             journalctl --unit unibus-node --lines {LOG_LINES} --output cat || true; fi"
+        );
+        let answer = run_as_root(&self.entry.host, &script, Input::Nothing)?;
+        Ok(answer.split_once("found:unready\n").map(|(_, why)| why.trim().to_owned()))
+    }
+
+    fn deploy(&mut self, bundle: Bundle, out: &Path, form_until: Option<&str>) -> Result<(), String> {
+        self.run("prepare the data directory", &data_dir::script_to_prepare(&self.entry.data_dir), Input::Nothing)?;
+        self.send_bundle(bundle)?;
+        self.fill_with_restored_data(out)?;
+        self.start(form_until)
     }
 
     fn send_bundle(&mut self, bundle: Bundle) -> Result<(), String> {
@@ -268,12 +305,6 @@ impl Inspected {
         let new = format!("{INSTALLED_BUNDLE}.new");
 
         let mut steps = vec!["umask 022; mkdir -p /etc/unibus".to_owned()];
-        if !self.entry.data_dir.starts_with(PACKAGE_DATA_DIR) {
-            let dir = shell_word(&self.entry.data_dir.to_string_lossy());
-            steps.push(format!("mkdir -p {dir} {DROP_IN_DIR}; chown unibus:unibus {dir}; chmod 700 {dir}"));
-            steps.push(format!("{{ echo [Service]; echo ReadWritePaths={dir}; }} >{DROP_IN_DIR}/data-dir.conf"));
-            steps.push("systemctl daemon-reload".into());
-        }
         // The node's user can write in that directory, so the new file must not be a link that it has left.
         steps.push(format!("rm -f {new}; umask 277; set -C; cat >{new}; set +C; umask 077"));
         // An interrupted ssh ends the input early.
@@ -311,8 +342,21 @@ impl Inspected {
         let mut steps =
             Vec::from_iter(form_until.map(|until| format!("echo UNIBUS_NODE_FORM_UNTIL={until} >{FORM_FILE}")));
         self.may_form |= form_until.is_some();
+        if !self.has_data {
+            steps.push(format!("rm -f {RESTART_FILE}"));
+            self.needs_restart = false;
+        }
         let verb = if self.has_data { "start" } else { "restart" };
         steps.push(format!("systemctl enable --quiet unibus-node; systemctl {verb} --no-block unibus-node"));
         self.run("start the node", &steps.join("; "), Input::Nothing)
+    }
+
+    /// Returns when the former process has ended, so that nobody takes its readiness for that of the new one. The unit
+    /// limits the time of a stop, but not that of a start.
+    fn restart_for_new_settings(&self) -> Result<(), String> {
+        eprintln!("{}: restarting with its new settings", self.entry.name);
+        let script =
+            format!("systemctl stop unibus-node; rm -f {RESTART_FILE}; systemctl start --no-block unibus-node");
+        self.run("restart the node", &script, Input::Nothing)
     }
 }

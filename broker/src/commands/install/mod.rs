@@ -5,45 +5,53 @@
 //! anywhere and repeated.
 //!
 //! - `changes` compares the list with the plan and the cluster, and updates the plan;
-//! - `hosts` is the part that needs ssh;
+//! - `hosts` is the part that needs ssh, with the scripts of `data_dir`;
+//! - `wait` limits and explains every wait;
 //! - `first_admin` has the steps of a new cluster, and `restored` those after a restore or a recovery.
 #![allow(clippy::disallowed_methods)] // A tool for operators: files and time.
 
 mod changes;
+mod data_dir;
 mod first_admin;
 mod hosts;
 mod restored;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use unibus_host::files::{PUBLIC_MODE, rewrite, warn_if_exposed};
+use unibus_host::files::{CredentialBundle, PUBLIC_MODE, rewrite, warn_if_exposed};
 use unibus_host::input::address;
 use unibus_proto::reason::Reason;
 
 use self::changes::Changes;
 pub(super) use self::first_admin::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 use self::hosts::Hosts;
+use self::wait::wait;
 use super::args::Install;
-use super::ctl::{ClusterView, Completion, Ctl};
+use super::ctl::{ClusterView, Completion, Ctl, PARTIAL_EXIT_CODE};
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
 use crate::setup::bundle::Bundle;
 use crate::setup::plan::{self, EDITION_FILE, HostList, Ledger, PackOptions};
 
-/// Time after which the command gives up waiting for one thing. It allows for a node that copies some gigabytes.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum time between two lines of progress, because a waiting node's reason can change at every poll.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-
 /// The edition of the bundle that each node is to run from, by the node's name.
 type Editions = BTreeMap<String, String>;
 
-/// Runs `install`.
+/// Runs `install`. If it has succeeded but leaves steps to the operator, the process exits as `unibusctl` does then.
 pub(super) fn run(args: &Install) -> Result<(), String> {
+    let mut left = Vec::new();
+    let outcome = install(args, &mut left);
+    left.iter().for_each(|step| eprintln!("left to do: {step}"));
+    if outcome.is_ok() && !left.is_empty() {
+        std::process::exit(PARTIAL_EXIT_CODE);
+    }
+    outcome
+}
+
+/// Takes all steps that are due, and adds those that only the operator can take to `left`.
+fn install(args: &Install, left: &mut Vec<String>) -> Result<(), String> {
     let out = &args.out;
     let list = HostList::read(&args.cluster).map_err(|error| error.to_string())?;
     let ledger = plan::is_plan(out).then(|| Ledger::load(out)).transpose().map_err(|error| error.to_string())?;
@@ -60,8 +68,7 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let admin = is_first.then(|| first_admin::prepare(args, &list, ledger.as_ref())).transpose()?;
     restored::add_missing_profile(&list, out)?;
     let ctl = Ctl::for_plan(out)?;
-    let mut opening = Completion::Whole;
-    let view = if is_first { None } else { ctl.follow_view(open_and_view(&ctl, args, &mut opening)?)? };
+    let view = if is_first { None } else { ctl.follow_view(open_and_view(&ctl, args, left)?)? };
     // The plan may only now have learnt that the node on a host was removed.
     hosts.check_again(out)?;
     let changes = Changes::find(&list, view.as_ref(), out)?;
@@ -75,10 +82,8 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     let spares_from = holders.map(|member| (member.name.clone(), member.spares_from)).collect();
     let packing = PackOptions { admin, spares_from, ..PackOptions::default() };
     let Some(mut editions) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
-    if view.is_none() {
-        hosts.restart_unready_nodes()?;
-    }
-    let view = wait_for_cluster(&ctl, args, &mut opening)?;
+    hosts.restart_unready_nodes()?;
+    let view = wait_for_cluster(&ctl, &hosts, args, left)?;
     hosts.withdraw_permission_to_form()?;
 
     // Only the cluster knows which moves it has yet to record, as after an interrupted run.
@@ -90,38 +95,41 @@ pub(super) fn run(args: &Install) -> Result<(), String> {
     }
     changes.update_plan(&list, out)?;
     ctl.register_spares(&view)?;
-    if changes.move_nodes(&ctl)? {
+    if changes.move_nodes(&ctl, &hosts)? {
         let Some(renewed) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
         editions = renewed;
     }
-    changes.add_nodes(&ctl)?;
+    changes.add_nodes(&ctl, &hosts)?;
 
-    let view = wait_until_ready(&ctl, &editions, hosts.are_all_reached())?;
+    let view = wait_until_ready(&ctl, &hosts, &editions)?;
     if !ctl.register_spares(&view)? {
         eprintln!("note: no spares were registered; to let nodes heal a lost disk, run `unibusctl node spares`");
     }
-    hosts.restart_for_new_settings(|| wait_until_ready(&ctl, &editions, true).map(drop))?;
+    hosts.restart_for_new_settings(|| wait_until_ready(&ctl, &hosts, &editions).map(drop))?;
+    left.extend(refresh_root_bundle(&ctl, &view, out).err());
     hosts.report_unreached()?;
     if is_first {
         first_admin::finish(&ctl, out)?;
     } else if view.lacks_root || out.join(ROOT_UNFINISHED_FILE).exists() {
-        complete_access_log(&ctl, args)?;
+        complete_access_log(&ctl, args, left)?;
     }
     println!("{} of {} nodes are ready", editions.len(), list.cluster.node.len());
-    match opening {
-        Completion::Whole => Ok(()),
-        Completion::Partial => {
-            Err("the cluster is open, but the steps that `trust open` has named above remain".into())
-        }
-    }
+    Ok(())
 }
 
 /// Asks the cluster for its nodes, and first opens it if it is closed. The outer error says why it stays closed, and the
 /// inner one why it does not answer.
-fn open_and_view(ctl: &Ctl, args: &Install, opening: &mut Completion) -> Result<Result<ClusterView, String>, String> {
+fn open_and_view(ctl: &Ctl, args: &Install, left: &mut Vec<String>) -> Result<Result<ClusterView, String>, String> {
     match ctl.view() {
-        Err(why) if Reason::Closed.is_in(&why) => *opening = restored::open(ctl, args)?,
+        Err(why) if Reason::Closed.is_in(&why) => {}
         answer => return Ok(answer),
+    }
+    if restored::open(ctl, args)? == Completion::Partial {
+        left.push(
+            "the steps that `unibusctl trust open` has named above. The cluster is open, so another run of this \
+             command neither takes nor shows them"
+                .into(),
+        );
     }
     Ok(ctl.view())
 }
@@ -136,15 +144,40 @@ fn list_client_addresses(list: &HostList, out: &Path) -> Result<Vec<String>, Str
 
 /// Begins the access log of a cluster that is already in use, with a new root if it has none, or adds the users that the
 /// log lacks. That vouches for those users, so `trust init` asks its questions.
-fn complete_access_log(ctl: &Ctl, args: &Install) -> Result<(), String> {
+fn complete_access_log(ctl: &Ctl, args: &Install, left: &mut Vec<String>) -> Result<(), String> {
     eprintln!("completing the root of trust with `unibusctl trust init`");
     let file = args.out.join(ROOT_FILE);
-    let why = match ctl.run_in_terminal(&["trust", "init", "--out", &file.to_string_lossy()], args.yes) {
-        Ok(Completion::Whole) => return Ok(()),
-        Ok(Completion::Partial) => "the steps above remain".into(),
-        Err(why) => why,
+    let completion = ctl.run_in_terminal(&["trust", "init", "--out", &file.to_string_lossy()], args.yes);
+    let completion = completion.map_err(|why| format!("the nodes are ready, but their root of trust is not: {why}"))?;
+    if completion == Completion::Partial {
+        left.push("the steps that `unibusctl trust init` has named above".into());
+    }
+    Ok(())
+}
+
+/// Gives the root's credential bundle the cluster's addresses and authorities, if the plan has that file and it lacks
+/// them. The file is needed when all else is lost, and nothing would show before then that it has become useless.
+/// The error is the step that remains.
+fn refresh_root_bundle(ctl: &Ctl, view: &ClusterView, out: &Path) -> Result<(), String> {
+    let file = out.join(ROOT_FILE);
+    let is_current = |bundle: CredentialBundle| {
+        let mut nodes = view.members.iter().filter(|member| member.is_present());
+        nodes.all(|node| bundle.nodes.contains(&node.client_address))
+            && fs::read_to_string(&ctl.profile.ca).is_ok_and(|trusted| trusted.trim() == bundle.ca.trim())
     };
-    Err(format!("the nodes are ready, but their root of trust is not: {why}"))
+    if !file.exists() || CredentialBundle::load(&file).is_ok_and(is_current) {
+        return Ok(());
+    }
+
+    let file = file.to_string_lossy();
+    ctl.run_unconfirmed(&["service", "refresh", &file]).map_err(|why| {
+        format!(
+            "refresh the root's bundle: {why}\nonce that is mended, run `unibusctl service refresh {file}`. If the \
+             root was replaced, put the new root's bundle there"
+        )
+    })?;
+    eprintln!("{file} has the cluster's current addresses and certificate authorities");
+    Ok(())
 }
 
 /// Writes the plan's current bundles, and returns their editions. Returns `None` if the operator must now deploy one.
@@ -190,22 +223,22 @@ fn update_trusted_authorities(ctl: &Ctl, out: &Path) -> Result<(), String> {
 }
 
 /// Waits until the cluster answers, and opens it if it is closed. Fails at once if it stays closed or refuses the admin.
-fn wait_for_cluster(ctl: &Ctl, args: &Install, opening: &mut Completion) -> Result<ClusterView, String> {
+fn wait_for_cluster(ctl: &Ctl, hosts: &Hosts, args: &Install, left: &mut Vec<String>) -> Result<ClusterView, String> {
     let describe_refusal = |why: String| {
         let profile = &ctl.profile_name;
         format!("the nodes run, but refuse the profile {profile}: {why}; once that is mended, run this command again")
     };
-    wait("the cluster", || match open_and_view(ctl, args, opening) {
+    wait(hosts, "the cluster", || match open_and_view(ctl, args, left) {
         Ok(Ok(view)) => Ok(Ok(view)),
         Ok(Err(why)) => ctl.find_refusal().map(describe_refusal).map(Err).ok_or(why),
         Err(stays_closed) => Ok(Err(stays_closed)),
     })?
 }
 
-/// Waits until each node in `editions` is ready, and runs from that edition. With `is_whole`, the cluster must also
-/// report no problem.
-fn wait_until_ready(ctl: &Ctl, editions: &Editions, is_whole: bool) -> Result<ClusterView, String> {
-    wait("the nodes", || {
+/// Waits until each node in `editions` is ready, and runs from that edition. Unless a host was left out, the cluster
+/// must also report no problem.
+fn wait_until_ready(ctl: &Ctl, hosts: &Hosts, editions: &Editions) -> Result<ClusterView, String> {
+    wait(hosts, "the nodes", || {
         let view = ctl.view()?;
         for (name, edition) in editions {
             let found = view.statuses.iter().find(|node| node.name == *name && node.reachable);
@@ -217,26 +250,11 @@ fn wait_until_ready(ctl: &Ctl, editions: &Editions, is_whole: bool) -> Result<Cl
                 return Err(format!("{name} has not loaded the new bundle"));
             }
         }
-        view.problems.first().filter(|_| is_whole).cloned().map_or(Ok(view), Err)
+        if !hosts.are_all_reached() {
+            return Ok(view);
+        }
+        // An earlier run may have ended while a node was joining.
+        ctl.require_complete_membership()?;
+        view.problems.first().cloned().map_or(Ok(view), Err)
     })
-}
-
-/// Repeats `attempt` until it succeeds, and shows its errors as progress.
-fn wait<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> Result<T, String> {
-    let began = Instant::now();
-    let mut reported = began;
-    loop {
-        let why = match attempt() {
-            Ok(done) => return Ok(done),
-            Err(why) => why,
-        };
-        if began.elapsed() > WAIT_TIMEOUT {
-            return Err(format!("wait for {what}: {why}; once that is mended, run this command again"));
-        }
-        if reported.elapsed() >= PROGRESS_INTERVAL {
-            eprintln!("waiting for {what}: {why}");
-            reported = Instant::now();
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
 }
