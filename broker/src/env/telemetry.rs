@@ -70,8 +70,8 @@ pub struct Telemetry {
     _traces: Option<super::traces::TraceExport>,
 }
 
-/// Starts logging. If an environment variable names an OTLP collector, also exports the traces of the node `name`.
-/// Fails if the filter cannot be parsed or such a variable is invalid.
+/// Starts logging. If an environment variable names an OTLP collector, also exports the traces of the node `name`,
+/// unless another one turns that off. Fails if the filter cannot be parsed or such a variable is invalid.
 pub fn start(filter: Option<&str>, format: LogFormat, name: &str) -> Result<Telemetry, String> {
     let filter = parse_filter(filter)?;
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
@@ -80,19 +80,29 @@ pub fn start(filter: Option<&str>, format: LogFormat, name: &str) -> Result<Tele
         LogFormat::Json => lines.json().boxed(),
     };
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
+    let may_export = allows_trace_export(|variable| std::env::var(variable).unwrap_or_default());
     #[cfg(feature = "otlp")]
-    let (layer, traces) = super::traces::start_trace_export(name)?.unzip();
+    let (layer, traces) = if may_export { super::traces::start_trace_export(name)?.unzip() } else { (None, None) };
     #[cfg(feature = "otlp")]
     let registry = registry.with(layer);
     registry.try_init().map_err(|error| format!("start logging: {error}"))?;
     #[cfg(not(feature = "otlp"))]
-    if std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
+    if may_export && std::env::var_os("OTEL_EXPORTER_OTLP_ENDPOINT").is_some() {
         tracing::info!(name, "OTEL_EXPORTER_OTLP_ENDPOINT is set, but this program was built without the feature otlp");
     }
     Ok(Telemetry {
         #[cfg(feature = "otlp")]
         _traces: traces,
     })
+}
+
+/// Returns false if OpenTelemetry's standard switches turn the export by OTLP off. `value_of` reads an environment
+/// variable, and returns an empty text for one that is not set.
+fn allows_trace_export(value_of: impl Fn(&str) -> String) -> bool {
+    let is = |value: &str, word: &str| value.trim().eq_ignore_ascii_case(word);
+    let exporters = value_of("OTEL_TRACES_EXPORTER");
+    let is_chosen = exporters.trim().is_empty() || exporters.split(',').any(|exporter| is(exporter, "otlp"));
+    is_chosen && !is(&value_of("OTEL_SDK_DISABLED"), "true")
 }
 
 /// Makes a panic in any task end the process: a node that has lost a task is worse than a stopped one.
@@ -117,6 +127,23 @@ mod tests {
             assert!(tracing::enabled!(target: "unibus_broker_core::cluster::members", tracing::Level::DEBUG));
             assert!(!tracing::enabled!(target: "unibus_broker_core::shard", tracing::Level::INFO));
         });
+    }
+
+    #[test]
+    fn the_switches_of_opentelemetry_turn_the_export_off() {
+        for (variable, value, is_allowed) in [
+            ("OTEL_SDK_DISABLED", "", true),
+            ("OTEL_SDK_DISABLED", "false", true),
+            ("OTEL_SDK_DISABLED", "true", false),
+            ("OTEL_SDK_DISABLED", "TRUE", false),
+            ("OTEL_TRACES_EXPORTER", "otlp", true),
+            ("OTEL_TRACES_EXPORTER", "console, OTLP", true),
+            ("OTEL_TRACES_EXPORTER", "none", false),
+            ("OTEL_TRACES_EXPORTER", "zipkin", false),
+        ] {
+            let value_of = |asked: &str| if asked == variable { value.to_owned() } else { String::new() };
+            assert_eq!(allows_trace_export(value_of), is_allowed, "{variable}={value}");
+        }
     }
 
     #[test]
