@@ -94,6 +94,18 @@ impl Site {
         String::from_utf8(output.stdout).unwrap()
     }
 
+    /// Runs `plan` with these options on an existing plan, whose cluster no profile reaches.
+    fn replan(&self, options: &str) -> String {
+        self.ok(&format!("plan --cluster-is-down {options}"))
+    }
+
+    /// Restores the backup of an earlier release for one host.
+    fn restore(&self, options: &str) -> Output {
+        fs::write(self.at("hosts.toml"), "shards = 8\n[[node]]\nname = \"n1\"\nhost = \"127.0.0.1\"\n").unwrap();
+        let backup = fs::File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/tests/kept/0.1.0/backup.tar"));
+        self.command(&format!("restore - --hosts hosts.toml {options}")).stdin(backup.unwrap()).output().unwrap()
+    }
+
     /// The files in a bundle.
     fn unpack(&self, bundle: &str) -> BTreeMap<String, String> {
         let bytes = URL_SAFE_NO_PAD.decode(self.read(bundle).trim().strip_prefix("unibus.nodes.v1.").unwrap()).unwrap();
@@ -156,10 +168,10 @@ fn a_bundle_holds_the_secrets_of_its_nodes_and_no_others() {
         assert!(!files.values().any(|content| content.contains(&site.read(key))), "{key}");
     }
 
-    site.ok("plan --bundle again.bundle");
+    site.replan("--bundle again.bundle");
     assert_eq!(site.read("again.bundle"), site.read("nodes.bundle"));
 
-    site.ok("plan --bundle n2.bundle --only n2");
+    site.replan("--bundle n2.bundle --only n2");
     let shared: Vec<_> = site.unpack("n2.bundle").into_keys().filter(|path| !path.starts_with("n2/")).collect();
     assert_eq!(shared, ["ca/edition", "ca/nodes.toml"]);
     assert!(site.ok("check-config --bundle n2.bundle").contains("node 2 (n2) would start"));
@@ -173,11 +185,11 @@ fn later_nodes_and_certificates_respect_spares_and_aliases() {
         tls::is_valid_for(&chain[0], ALIAS)
     };
     site.list_n4("127.0.0.4");
-    assert!(site.ok("plan more.toml --bundle nodes.bundle").contains("node 13 added"));
+    assert!(site.replan("more.toml --bundle nodes.bundle").contains("node 13 added"));
     assert!(has_alias("n1") && has_alias("n4"));
     let before = site.unpack("nodes.bundle");
 
-    site.ok("plan --renew certificates --bundle nodes.bundle --spares 1");
+    site.replan("--renew certificates --bundle nodes.bundle --spares 1");
 
     let after = site.unpack("nodes.bundle");
     assert!(has_alias("n1"));
@@ -199,7 +211,7 @@ fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
         site.list_n4("127.0.0.4");
         site.copy("plan", "old");
         for change in changes {
-            site.ok(&format!("plan {change} --bundle nodes.bundle"));
+            site.replan(&format!("{change} --bundle nodes.bundle"));
         }
         let secrets = || ["nodes.bundle", "old/ca/nodes.toml", "old/n1/peer.crt"].map(|name| site.read(name));
         let before = secrets();
@@ -215,11 +227,11 @@ fn an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
 #[test]
 fn an_outdated_copy_of_the_plan_does_not_bring_back_a_retired_authority() {
     let site = Site::plan();
-    site.ok("plan --bundle n2.bundle --only n2");
-    site.ok("plan --renew authorities --bundle nodes.bundle");
-    site.ok("plan --renew certificates --bundle nodes.bundle");
+    site.replan("--bundle n2.bundle --only n2");
+    site.replan("--renew authorities --bundle nodes.bundle");
+    site.replan("--renew certificates --bundle nodes.bundle");
     site.copy("plan", "old");
-    site.ok("plan --renew retire --bundle nodes.bundle");
+    site.replan("--renew retire --bundle nodes.bundle");
     let retired = site.read("nodes.bundle");
 
     let why = failure(&site.run("plan --out old --bundle nodes.bundle"));
@@ -228,19 +240,14 @@ fn an_outdated_copy_of_the_plan_does_not_bring_back_a_retired_authority() {
     assert!(site.read("nodes.bundle") == retired);
     // The newest plan replaces any of its earlier bundles, and a copy of it serves as well.
     site.copy("plan", "current");
-    site.ok("plan --out current --bundle n2.bundle --only n2");
+    site.replan("--out current --bundle n2.bundle --only n2");
 }
 
 #[test]
 fn a_restore_with_an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
     let site = Site::plan();
-    fs::write(site.at("hosts.toml"), "shards = 8\n[[node]]\nname = \"n1\"\nhost = \"127.0.0.1\"\n").unwrap();
-    let restore = |options: &str| {
-        let backup = fs::File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/tests/kept/0.1.0/backup.tar"));
-        site.command(&format!("restore - --hosts hosts.toml {options}")).stdin(backup.unwrap()).output().unwrap()
-    };
     let restores = |options: &str| {
-        let output = restore(options);
+        let output = site.restore(options);
         assert!(output.status.success(), "{options}: {output:?}");
     };
     let authority = |bundle: &str| site.unpack(bundle).remove("n1/client-ca.crt").unwrap();
@@ -254,10 +261,10 @@ fn a_restore_with_an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
         ("certificates", "newer certificate authorities"),
         ("retire", "newer certificate authorities"),
     ] {
-        site.ok(&format!("plan --out live --renew {step} --bundle live.bundle"));
+        site.replan(&format!("--out live --renew {step} --bundle live.bundle"));
         let before = site.read("live.bundle");
 
-        let why = failure(&restore("--ca old-ca --out new --bundle live.bundle"));
+        let why = failure(&site.restore("--ca old-ca --out new --bundle live.bundle"));
 
         assert!(why.contains(&format!("it has {words}, which the plan in old-ca lacks")), "{why}");
         assert!(why.contains("pass a new file to --bundle") && why.contains("leave out --ca"), "{why}");
@@ -275,14 +282,31 @@ fn a_restore_with_an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
 }
 
 #[test]
+fn a_plan_that_was_not_compared_with_its_cluster_writes_no_bundle() {
+    let site = Site::plan();
+    site.list_n4("127.0.0.4");
+    let secrets = || ["nodes.bundle", "plan/ca/nodes.toml", "plan/n1/peer.crt"].map(|name| site.read(name));
+    let before = secrets();
+
+    for change in ["", "--renew certificates", "more.toml"] {
+        for bundle in ["nodes.bundle", "new.bundle"] {
+            let why = failure(&site.run(&format!("plan {change} --bundle {bundle}")));
+            assert!(why.contains("may be an outdated copy") && why.contains("add --cluster-is-down"), "{why}");
+        }
+    }
+
+    assert!(secrets() == before && !site.at("new.bundle").exists());
+}
+
+#[test]
 fn a_node_keeps_its_data_if_its_bundle_is_from_an_outdated_plan() {
     let mut site = Site::plan();
     site.copy("plan", "old");
     // Both plans have a node n4, as those from before and after a restore have, but under different ids.
     site.list_n4("127.0.0.1");
-    site.ok("plan --out old more.toml --bundle old.bundle");
-    site.ok("plan --spares 5 --bundle nodes.bundle");
-    site.ok("plan more.toml --bundle nodes.bundle");
+    site.replan("--out old more.toml --bundle old.bundle");
+    site.replan("--spares 5 --bundle nodes.bundle");
+    site.replan("more.toml --bundle nodes.bundle");
     let data_dir = site.at("n4");
     let mut node = site.command("run --exit-with-stdin --config plan/n4/node.toml");
     node.env("UNIBUS_NODE_DATA_DIR", &data_dir).env("UNIBUS_NODE_STORE_WAL_FILE_BYTES", (4 << 20).to_string());
@@ -305,7 +329,9 @@ fn the_remedy_for_a_damaged_bundle_works_as_printed() {
 
     let why = failure(&site.run("check-config --name n1"));
     let remedy = why.split('`').find_map(|quoted| quoted.strip_prefix("unibus-node ")).expect(&why);
-    let repaired = site.run(&remedy.replace("FILE", "nodes.bundle"));
+    let remedy = remedy.replace("FILE", "nodes.bundle");
+    assert!(failure(&site.run(&remedy)).contains("add --cluster-is-down"), "no node runs");
+    let repaired = site.run(&format!("{remedy} --cluster-is-down"));
 
     assert!(repaired.status.success(), "{repaired:?}");
     assert!(String::from_utf8_lossy(&repaired.stderr).contains("cannot be compared with the plan"), "{repaired:?}");
@@ -340,7 +366,7 @@ fn mistakes_change_nothing_and_show_no_secret() {
         let why = failure(&site.command("check-config").env("UNIBUS_NODE_BUNDLE", value).output().unwrap());
         assert!(why.contains("expected its path") && !why.contains(&value[20..40]), "{why}");
     }
-    site.ok("plan --bundle nodes.bundle");
+    site.replan("--bundle nodes.bundle");
     assert!(site.read("nodes.bundle") == line && !site.at("new").exists() && !site.at("n1").exists());
 
     let wrapped = format!("\u{feff}\"{}\r\n  {}\"\r\n", &line[..76], line[76..].trim());
@@ -368,13 +394,13 @@ fn nodes_form_only_with_permission_and_heal_after_their_authorities_were_replace
     for words in ["another cluster", "the certificates that are in use"] {
         fs::rename(site.at("next"), site.at("nodes.bundle")).unwrap();
         until(words, || site.read("n1.log").contains(words).then_some(()));
-        site.ok("plan --bundle next --spares 4");
+        site.replan("--bundle next --spares 4");
     }
     assert!(!site.read("n1.log").contains("certificates were renewed"));
 
     for (earlier, step) in ["authorities", "certificates", "retire"].into_iter().enumerate() {
         // Kubernetes updates a mounted Secret in this way.
-        site.ok(&format!("plan --renew {step} --bundle {step}"));
+        site.replan(&format!("--renew {step} --bundle {step}"));
         symlink(step, site.at("link")).unwrap();
         fs::rename(site.at("link"), site.at("nodes.bundle")).unwrap();
         for name in NAMES {
@@ -418,7 +444,7 @@ fn probes_pass_whatever_happens_to_the_secrets_of_a_running_node() {
     replace(&token, &first);
     let config = site.read("plan/n1/node.toml");
     fs::write(site.at("plan/n1/node.toml"), format!("{config}\n[admin]\ntoken_file = {token:?}\n")).unwrap();
-    site.ok("plan --bundle nodes.bundle");
+    site.replan("--bundle nodes.bundle");
     site.form();
     // As in the chart.
     let probe = |what: &str| {
@@ -511,7 +537,7 @@ fn blank_nodes_wait_until_the_survivor_is_recovered_and_then_join_it() {
 fn the_first_nodes_do_not_form_a_cluster_while_a_later_one_is_silent() {
     let mut site = Site::plan();
     site.list_n4("127.0.0.1");
-    site.ok("plan more.toml --bundle nodes.bundle");
+    site.replan("more.toml --bundle nodes.bundle");
     site.start(&NAMES, &format!("--form-until {}", Timestamp::now() + SignedDuration::from_hours(1)));
 
     site.wait_for_reason("n1", "n4");

@@ -104,7 +104,7 @@ fn a_healed_node_is_managed_under_its_name() {
     cluster.wait_until_healthy();
     cluster.home.ok(&format!("unibusctl node move {id} --host {ALIAS} --peer-host 127.0.0.1"));
 
-    cluster.home.ok("unibusctl node remove n3 --yes");
+    assert!(cluster.home.ok("unibusctl node remove n3 --yes 2>&1").contains("unibusctl service refresh"));
     assert_eq!(cluster.home.ok("unibusctl node spares"), "n1\t4\nn2\t4\n");
     assert_eq!(cluster.rows("n3")[1]["spares"], 0);
     assert_eq!(cluster.home.read("a.b"), "onetwo");
@@ -188,7 +188,11 @@ fn a_backup_is_restored_into_the_blank_directories_of_waiting_nodes() {
     let outdated = cluster.home.fails("unibus-node plan --out plan --renew certificates --bundle nodes.bundle", &[1]);
     assert!(outdated.contains("it has node 7 (n1), which the plan in plan lacks"), "{outdated}");
     // The new plan may replace a bundle of the lost cluster.
-    cluster.home.ok("unibus-node plan --out plan --bundle lost && unibus-node plan --out new --bundle lost");
+    let unanswered = cluster.home.fails("unibus-node plan --out plan --bundle lost", &[1]);
+    assert!(unanswered.contains("add --cluster-is-down"), "{unanswered}");
+    cluster
+        .home
+        .ok("set -e; for plan in plan new; do unibus-node plan --out $plan --bundle lost --cluster-is-down; done");
     cluster.start("n2", "127.0.0.1");
 
     let home = &cluster.home;

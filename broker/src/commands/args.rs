@@ -230,6 +230,10 @@ pub struct PlanArgs {
     /// Put only this node's secrets into the bundle
     #[arg(long, value_name = "NAME", requires = "bundle", help_heading = "Bundle")]
     pub only: Option<String>,
+    /// Write the bundle although the cluster does not answer, or has not started yet. The plan cannot be compared with
+    /// the cluster then, so make sure that it is the newest copy
+    #[arg(long, requires = "bundle", help_heading = "Bundle")]
+    pub cluster_is_down: bool,
 }
 
 /// Arguments of `check-config`.
@@ -319,8 +323,8 @@ pub struct CheckHost {
 #[command(after_help = "Use this command only when a majority of the hosts, such as two of three, are permanently \
                   lost together with their disks. Messages that were stored only on those hosts cannot be recovered. \
                   Stop the node on this host first. Started as root, the command continues as the system user that \
-                  owns the node's keys. Without --others-are-lost, the command only reports what it would do. The \
-                  recovered cluster serves nobody until `unibusctl trust open` has opened it.
+                  owns the node's keys. Without --others-are-lost, the command only reports what the node has, and \
+                  up to which time. The recovered cluster serves nobody until `unibusctl trust open` has opened it.
 
 Examples:
   sudo unibus-node recover
@@ -379,8 +383,9 @@ pub struct Restore {
     /// Show when the backup was taken and what it contains, without restoring it
     #[arg(long)]
     pub dry_run: bool,
-    /// With --hosts: also write the node bundle of the restored cluster to this file. With --fill: read that bundle
-    /// from this file. The environment variable applies only to --fill
+    /// With --hosts: also write the node bundle of the restored cluster to this file. An existing bundle is replaced
+    /// only with --ca, and only while its cluster is down. With --fill: read that bundle from this file. The environment
+    /// variable applies only to --fill
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true, help_heading = "Bundle")]
     pub bundle: Option<PathBuf>,
     /// Run the second step of a restore with a bundle, on each node's host: unpack the node's restored data into its

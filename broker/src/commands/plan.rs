@@ -8,7 +8,7 @@ use unibus_host::input::address;
 use unibus_proto::limits::SPARES_MAX;
 
 use super::args::PlanArgs;
-use super::ctl::Ctl;
+use super::ctl::{ClusterView, Ctl};
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
 use crate::setup::config::SharedSettings;
@@ -20,14 +20,8 @@ pub(super) fn run(args: &PlanArgs) -> Result<(), String> {
     let packing = validate_bundle_options(args, list.as_ref().map(|list| &list.cluster))?;
 
     let changes_nodes = args.cluster.is_some();
-    let writes_bundle = args.bundle.is_some();
-    let mut cluster = None;
-    if plan::is_plan(&args.out) && (writes_bundle || changes_nodes) {
-        match Ctl::for_plan(&args.out) {
-            Ok(ctl) => cluster = ctl.follow_cluster()?.map(|view| (ctl, view)),
-            Err(_) => eprintln!("note: no profile is for this plan's cluster, so the plan was not compared with it"),
-        }
-    }
+    let needs_cluster = plan::is_plan(&args.out) && (args.bundle.is_some() || changes_nodes);
+    let cluster = if needs_cluster { compare_with_cluster(args)? } else { None };
     let is_changed = changes_nodes || args.renew.is_some();
     if is_changed {
         create_or_change_plan(args, list)?;
@@ -47,6 +41,29 @@ pub(super) fn run(args: &PlanArgs) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Brings an existing plan up to date with its cluster, and returns that cluster if it answers. Without an answer, only
+/// `--cluster-is-down` allows a bundle, because an outdated copy of the plan would bring back removed nodes and retired
+/// keys.
+fn compare_with_cluster(args: &PlanArgs) -> Result<Option<(Ctl, ClusterView)>, String> {
+    let cluster = match Ctl::for_plan(&args.out) {
+        Ok(ctl) => ctl.follow_cluster()?.map(|view| (ctl, view)),
+        Err(why) => {
+            eprintln!("note: the plan was not compared with its cluster: {why}");
+            None
+        }
+    };
+    match &args.bundle {
+        Some(bundle) if cluster.is_none() && !args.cluster_is_down => Err(format!(
+            "--bundle {}: the plan in {} may be an outdated copy, because it could not be compared with its cluster; \
+             nothing was changed. Run this command where an admin's profile reaches the cluster. If the cluster is down \
+             or has not started yet, and this is its newest plan, add --cluster-is-down",
+            bundle.display(),
+            args.out.display()
+        )),
+        _ => Ok(cluster),
+    }
 }
 
 /// Returns true if a bundle was ever written from the plan in `out`.

@@ -7,8 +7,10 @@ use rustix::fs::Access;
 use unibus_host::files::{Exposure, warn_if_exposed};
 use unibus_proto::id::ClusterId;
 
+use super::ctl::Ctl;
 use crate::env::SystemRng;
 use crate::setup::bundle::{self, Bundle};
+use crate::setup::config::check_file_size;
 use crate::setup::plan::{self, Ledger, PackOptions};
 
 /// The origin of the keys and certificate authorities of a bundle that is about to be written.
@@ -23,7 +25,8 @@ pub(super) enum BundleSource<'a> {
 }
 
 /// Checks that the bundle of the plan in `out` can be written to `path`. An existing file there must be a bundle of the
-/// same cluster that is not newer than `source`. Every command calls this before it changes anything.
+/// same cluster that is not newer than `source`, and `source` must not be a rehearsal of that cluster's restore. Every
+/// command calls this before it changes anything.
 pub(super) fn check_bundle_destination(path: &Path, out: &Path, source: BundleSource<'_>) -> Result<(), String> {
     match source {
         BundleSource::New => check_file_replaceable(path, out, None),
@@ -35,15 +38,42 @@ pub(super) fn check_bundle_destination(path: &Path, out: &Path, source: BundleSo
         }
         BundleSource::Restore { cluster, ca } => {
             check_file_replaceable(path, out, Some(cluster))?;
-            let Some(ca) = ca else { return Ok(()) };
+            if fs::metadata(path).map_or(0, |found| found.len()) == 0 {
+                return Ok(());
+            }
+            let ca = ca.ok_or_else(|| describe_other_authority(path, "a restore without --ca"))?;
             let ledger = Ledger::of_authorities(ca).map_err(|error| error.to_string())?;
             let remedy = "Pass the folder `ca` of the newest plan with --ca: after an earlier restore, that is in the \
                           folder that `restore` wrote. If that plan is lost, pass a new file to --bundle; and if the \
                           certificate authorities were replaced since this copy was made, also leave out --ca, which \
                           would bring back the old one";
-            check_plan_not_outdated(path, ca, ca, &ledger, remedy)
+            check_plan_not_outdated(path, ca, ca, &ledger, remedy)?;
+            check_cluster_not_running(path, &ca.join(".."))
         }
     }
+}
+
+/// Returns the refusal to replace the bundle at `path` with that of `restore`, which has another client authority. Such
+/// a restore may be a rehearsal, beside a cluster that still runs from the bundle.
+fn describe_other_authority(path: &Path, restore: &str) -> String {
+    format!(
+        "--bundle {}: found the bundle of a cluster that may still be running, and {restore} has other certificate \
+         authorities; nothing was changed. For a rehearsal, name another file. If that cluster is lost for good, move \
+         this file away",
+        path.display()
+    )
+}
+
+/// Checks that the cluster of `lost_plan` does not answer, because its nodes still need the bundle at `path` if it does.
+fn check_cluster_not_running(path: &Path, lost_plan: &Path) -> Result<(), String> {
+    if Ctl::for_plan(lost_plan).and_then(|ctl| ctl.view()).is_err() {
+        return Ok(());
+    }
+    Err(format!(
+        "--bundle {}: found the bundle of a cluster that is running, expected that of a lost one; nothing was changed. \
+         For a rehearsal, name another file, and leave out --ca. To replace that cluster, first stop its nodes",
+        path.display()
+    ))
 }
 
 /// Checks that `path` can be written, and that any existing file there is empty, a bundle of `cluster`, or a damaged
@@ -58,7 +88,9 @@ fn check_file_replaceable(path: &Path, out: &Path, cluster: Option<ClusterId>) -
     }
     let Ok(found) = fs::metadata(path) else { return Ok(()) };
     // No node starts from a damaged bundle, and its error advises writing it again.
-    let is_replaceable = |cluster| bundle::cluster_id(path) == Some(cluster) || bundle::is_damaged(path);
+    let is_replaceable = |cluster| {
+        check_file_size(path).is_ok() && (bundle::cluster_id(path) == Some(cluster) || bundle::is_damaged(path))
+    };
     if !found.is_file() || (found.len() > 0 && !cluster.is_some_and(is_replaceable)) {
         return refused("it exists and is not a node bundle of this cluster; choose another file, or remove this one");
     }
@@ -68,7 +100,7 @@ fn check_file_replaceable(path: &Path, out: &Path, cluster: Option<ClusterId>) -
 
 /// Checks that the plan in `folder`, with its authorities in `ca`, is not older than an existing bundle at `path`.
 /// Nodes would not start from a bundle that lacks their identities, and an older plan would bring back retired keys and
-/// authorities.
+/// authorities. A restored plan is newer than the bundles of the former cluster only if it has kept their client authority.
 fn check_plan_not_outdated(path: &Path, folder: &Path, ca: &Path, plan: &Ledger, remedy: &str) -> Result<(), String> {
     if bundle::is_damaged(path) {
         eprintln!(
@@ -80,6 +112,10 @@ fn check_plan_not_outdated(path: &Path, folder: &Path, ca: &Path, plan: &Ledger,
         return Ok(());
     }
     let Ok(bundle) = Bundle::load(path) else { return Ok(()) };
+    let is_restored = Ledger::of_bundle(&bundle).is_some_and(|bundled| plan.is_restored_from(&bundled));
+    if is_restored && !plan::shares_client_authority(ca, path, &bundle) {
+        return Err(describe_other_authority(path, &format!("the restored plan in {}", folder.display())));
+    }
     let Some(missing) = plan::describe_lag(plan, ca, &bundle).map_err(|error| error.to_string())? else {
         return Ok(());
     };

@@ -35,7 +35,7 @@ pub use ledger::{Folder, folders};
 pub(crate) use list::HostList;
 pub use list::{CLUSTER_KEYS, read_cluster_file};
 pub(crate) use pack::{PackOptions, pack};
-pub(crate) use renew::certify_names;
 pub use renew::{Renewal, renew};
+pub(crate) use renew::{certify_names, shares_client_authority};
 pub(crate) use settings::{list_unshared_settings, listen_at, share_settings};
 pub use unibus_broker_core::cluster::plan::{Plan, PlanNode};

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use clap::ValueEnum;
 use rcgen::KeyPair;
+use unibus_broker_core::certificates::bundle::Bundle;
 use unibus_broker_core::certificates::certs::Authority;
 use unibus_broker_core::certificates::tls;
 use unibus_proto::id::{ClusterId, NodeId};
@@ -132,6 +133,15 @@ fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
         write_file(&to.join(&name), &bytes)?;
     }
     Ok(to)
+}
+
+/// Returns true if `bundle`, which was read from `path`, has a client authority of the folder `ca`.
+pub(crate) fn shares_client_authority(ca: &Path, path: &Path, bundle: &Bundle) -> bool {
+    let load = |file: PathBuf| tls::load_chain(&file).unwrap_or_default();
+    let bundled = bundle.names().into_iter().flat_map(|name| load(path.join(name).join("client-ca.crt")));
+    let bundled = Vec::from_iter(bundled);
+    let own = |generation| load(authority_file_path(ca, "client", generation, "crt"));
+    list_authority_generations(ca).into_iter().flat_map(own).any(|authority| bundled.contains(&authority))
 }
 
 fn authority_file_path(ca: &Path, purpose: &str, generation: u32, ending: &str) -> PathBuf {
