@@ -129,6 +129,35 @@ fn authorities_are_exchanged_by_the_steps_as_they_are_printed() {
 }
 
 #[test]
+fn recover_shows_what_each_survivor_has_and_up_to_which_time() {
+    let mut dev = Dev::start();
+    dev.ok("unibusctl room create ops.log --plaintext && unibusctl pub ops.log early");
+    dev.control("stop n3");
+    let n3_stopped = jiff::Timestamp::now();
+    dev.ok("unibusctl pub ops.log late");
+    let home = dev.stop();
+
+    // Returns the entries and the last change of the shard that has the room.
+    let report = |node: &str| {
+        let output = home.sh(&format!("unibus-node recover --config dev/{node}/node.toml"));
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        let said = String::from_utf8(output.stdout).unwrap();
+        let rows = Vec::from_iter(said.lines().skip(2).take(3).map(|line| Vec::from_iter(line.split_whitespace())));
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row[0])), ["meta", "s1", "s2"], "{said}");
+        let newest = rows.iter().map(|row| row[3]).filter(|time| *time != "never").max().unwrap();
+        assert!(said.lines().next().unwrap().ends_with(newest), "{said}");
+        let shard = rows[1..].iter().find(|row| row[1] == "1").expect(&said);
+        (shard[2].parse::<u64>().unwrap(), shard[3].parse::<jiff::Timestamp>().unwrap())
+    };
+    let [current, stale] = std::thread::scope(|scope| {
+        ["n1", "n3"].map(|node| scope.spawn(move || report(node))).map(|thread| thread.join().unwrap())
+    });
+
+    assert!(stale.0 < current.0, "{stale:?} {current:?}");
+    assert!(stale.1 <= n3_stopped && n3_stopped < current.1, "{stale:?} {n3_stopped} {current:?}");
+}
+
+#[test]
 fn a_cluster_recovers_by_the_steps_as_they_are_printed() {
     let dev = Dev::start();
     dev.ok("unibusctl room create ops.log --plaintext && unibusctl pub ops.log before");

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use jiff::Timestamp;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::PlannedNode;
 use unibus_proto::row::NodeRow;
@@ -53,11 +54,11 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
 
     let name = &resolved.name;
     let bundled = load_bundled_identities(&resolved.certificate_source.dir)?;
-    let KnownCluster { others, without_spare, candidates, entries, last_entry_ms } =
+    let KnownCluster { others, without_spare, candidates, groups } =
         read_known_cluster(&env, identity, &config, bundled).await?;
     let names: Vec<&str> = others.iter().map(|node| node.name.as_str()).collect();
     let names = names.join(", ");
-    println!("{name} has {entries} entries in its logs; the other nodes of its cluster are {names}");
+    println!("{}\nthe other nodes of its cluster are {names}", describe_groups(name, &groups));
     if formation::is_edited(&env, &config.dir, &plan).await {
         net.keep_peers_as_fallbacks();
     }
@@ -75,15 +76,37 @@ pub async fn run(resolved: Resolved, others_are_lost: bool) -> Result<(), String
             "nothing was changed, because --others-are-lost was not given. With that option, {name} continues as the \
              cluster's only node: messages that only the other nodes had are lost, even if they were acknowledged, \
              and {names} can never rejoin with their data. If one of those nodes can still be started, start it \
-             instead. If several nodes have survived, run `recover` on each without the option, and recover the one \
-             that reports the most log entries"
+             instead. If several nodes have survived, run `recover` on each without the option, compare their groups, \
+             and recover the one with the most log entries"
         ));
     }
-    become_only_node(env, identity, StoreConfig { lost_from_ms: last_entry_ms, ..config }).await?;
+    become_only_node(env, identity, StoreConfig { lost_from_ms: newest_change_ms(&groups), ..config }).await?;
     net.close().await;
     println!("{name} is now the only node of the cluster, without {names}");
     eprintln!("{}", describe_next_steps(&without_spare, without_spare.len() < others.len()));
     Ok(())
+}
+
+/// Describes what the node `name` has of each group, so that an operator can compare survivors.
+fn describe_groups(name: &str, groups: &[GroupContents]) -> String {
+    let time = |ms: u64| match Timestamp::from_millisecond(ms as i64) {
+        Ok(time) if ms > 0 => format!("{time:.3}"),
+        _ => "never".to_owned(),
+    };
+    let entries: u64 = groups.iter().map(|group| group.entries).sum();
+    let mut lines = vec![
+        format!("{name} has {entries} log entries, and its last change is from {}", time(newest_change_ms(groups))),
+        format!("  {:<5}  {:>7}  {:>11}  last change", "group", "rooms", "log entries"),
+    ];
+    for GroupContents { id, rooms, entries, last_change_ms } in groups {
+        lines.push(format!("  {:<5}  {rooms:>7}  {entries:>11}  {}", id.to_string(), time(*last_change_ms)));
+    }
+    lines.join("\n")
+}
+
+/// Returns the time of the newest change in any group. The node lost contact with the others after that.
+fn newest_change_ms(groups: &[GroupContents]) -> u64 {
+    groups.iter().map(|group| group.last_change_ms).max().unwrap_or_default()
 }
 
 /// Returns the instructions to print after a recovery. `lost` has the lost nodes without a spare identity.
@@ -120,10 +143,17 @@ struct KnownCluster {
     /// Every identity under which another node may be running. This includes spare identities, because a node may have
     /// lost its disk and taken one while this node was down.
     candidates: Vec<PlannedNode>,
-    /// Total number of entries in this node's Raft logs.
+    groups: Vec<GroupContents>,
+}
+
+/// The part of one Raft group that the surviving node has.
+struct GroupContents {
+    id: GroupId,
+    rooms: u64,
+    /// Index of the last entry in the node's log.
     entries: u64,
-    /// The time of the newest entry that this node has applied in any group. It lost contact with the others after that.
-    last_entry_ms: u64,
+    /// Log time of the newest entry that the node has applied, in Unix milliseconds; 0 if there is none.
+    last_change_ms: u64,
 }
 
 /// Returns all nodes and spares of the bundle that contains the node's `folder`, or nothing if the folder is not in a
@@ -160,8 +190,12 @@ async fn read_known_cluster(
 ) -> Result<KnownCluster, String> {
     let store = Store::open(env.clone(), identity, config.clone()).await.map_err(|error| error.to_string())?;
     let rows = store.group(GroupId::META).map(|meta| meta.view(|machine| machine.node_rows())).unwrap_or_default();
-    let entries = store.groups().map(|group| group.status().last_index).sum();
-    let last_entry_ms = store.groups().map(|group| group.view(|machine| machine.log_time())).max().unwrap_or_default();
+    let groups = Vec::from_iter(store.groups().map(|group| GroupContents {
+        id: group.id(),
+        rooms: group.view(|machine| machine.room_count()),
+        entries: group.status().last_index,
+        last_change_ms: group.view(|machine| machine.log_time()),
+    }));
     store.shutdown().await;
     if rows.iter().any(|row| id_of(row) == identity.node && state(row) == NodeState::Removed) {
         return Err(format!("node {} was removed from the cluster; its id is never used again", identity.node));
@@ -172,7 +206,7 @@ async fn read_known_cluster(
     let others: Vec<PlannedNode> = others.filter_map(|row| row.node).collect();
     match others.is_empty() {
         true => Err("this node knows of no other nodes, so there is nothing to recover from; start it as usual".into()),
-        false => Ok(KnownCluster { others, without_spare, candidates, entries, last_entry_ms }),
+        false => Ok(KnownCluster { others, without_spare, candidates, groups }),
     }
 }
 
