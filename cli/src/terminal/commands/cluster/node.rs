@@ -88,7 +88,14 @@ fn print_node_list(nodes: &ListNodesResponse, all: bool, out: Output) -> Result<
 async fn apply_node_change(cx: &Context, args: &NodeArgs, change: Change<'_>, out: Output) -> Result<()> {
     let recorded = node::record(cx, &args.which, change).await?;
     let changed = if args.no_wait { recorded } else { node::wait(cx, recorded.node).await? };
-    print_changed_node(&changed, out)
+    print_changed_node(&changed, out)?;
+    if matches!(change, Change::Remove | Change::ReplaceWith(_)) {
+        out.notify(
+            "note: a service cannot start once all addresses in its credential bundle are gone; update the bundles with \
+             `unibusctl service refresh *.credentials`, and deploy them",
+        );
+    }
+    Ok(())
 }
 
 /// Prints the state of a node that a command has just changed, as text or JSON.
