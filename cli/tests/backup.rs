@@ -2,8 +2,11 @@
 //! release.
 
 use std::fs::{self, File, Permissions};
+use std::io::{self, Read};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use crate::dev::{Dev, Home, SHARDS, until};
 use crate::rotation::pin_rooms_in;
@@ -330,6 +333,52 @@ fn a_backup_succeeds_although_a_file_of_rows_is_damaged_on_the_nodes() {
             dev.fails(backup, &[0]).contains("going on with a new snapshot")
         });
     }
+}
+
+/// Starts a relay to `node` that closes each connection once the node has sent `bytes`, and returns its address.
+fn start_cutting_relay(node: String, bytes: u64) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let carry = |from: &TcpStream, to: &TcpStream, bytes| {
+        let (from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        thread::spawn(move || {
+            io::copy(&mut from.take(bytes), &mut to).ok();
+            to.shutdown(Shutdown::Write).ok();
+        });
+    };
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let node = TcpStream::connect(&node).unwrap();
+            carry(&client, &node, u64::MAX);
+            carry(&node, &client, bytes);
+        }
+    });
+    address
+}
+
+#[test]
+fn a_backup_outlasts_any_number_of_connections_while_it_advances() {
+    let home = Home::new();
+    home.plan("dev", 1, 1);
+    let mut config: toml::Table = home.ok("cat dev/n1/node.toml").parse().unwrap();
+    config.insert("store".into(), toml::toml! { segment_bytes = 1_048_576 }.into());
+    home.file("dev/n1/node.toml", &config.to_string());
+    let dev = Dev::start_in(home, "dev");
+    dev.ok("unibusctl room create large --plaintext");
+    dev.ok("set -e; for _ in $(seq 20); do head -c 530000 /dev/urandom | unibusctl pub large; done");
+    let node = config["listen"]["client"].as_str().unwrap();
+
+    let relay = start_cutting_relay(node.into(), 2_000_000);
+    for (create, verify) in [("folder", "folder"), ("- >piped.tar", "- <piped.tar")] {
+        let said = dev.fails(&format!("unibusctl --node {relay} backup create {create}"), &[0]);
+        assert!(said.matches("going on with a new snapshot").count() > 4, "{said}");
+        dev.ok(&format!("unibusctl backup verify {verify}"));
+    }
+
+    // No segment gets through this relay.
+    let relay = start_cutting_relay(node.into(), 500_000);
+    let said = dev.fails(&format!("unibusctl --node {relay} backup create stalled"), &[6]);
+    assert!(said.contains("broke"), "{said}");
 }
 
 #[test]

@@ -19,8 +19,9 @@ use crate::base::warning::WarningCode;
 use crate::session::During;
 use crate::terminal::args::{BackupCreateArgs, BackupRetentionArgs};
 
-/// Maximum number of attempts to take a backup. After a transient failure, the next attempt uses another node.
-const ATTEMPTS_MAX: u32 = 4;
+/// Maximum number of attempts in a row that bring a backup no nearer to its end. After a transient failure, the next
+/// attempt uses another node.
+const STALLED_ATTEMPTS_MAX: u32 = 4;
 /// Number of files that are requested in advance, so that the node always has something to send.
 const PREFETCH_FILES: usize = 8;
 /// Timeout for telling the cluster that the backup is complete. It is long enough for a failover.
@@ -35,12 +36,11 @@ pub async fn run(client: &Client, args: &BackupCreateArgs, out: Output) -> Resul
         false => format!("back up to {}", args.dir.display()),
     };
     let mut place = BackupDestination::open(&args.dir, out).await.map_err(|failure| failure.during(&step))?;
-    let mut attempt = 1;
+    let mut attempts = Attempts::new();
     let (name, record, fetched) = loop {
-        match download_backup(client, &mut place, args, out).await {
-            Err(FetchError::Cluster(error)) if attempt < ATTEMPTS_MAX && error.is_transient() => {
+        match download_backup(client, &mut place, &mut attempts, args, out).await {
+            Err(FetchError::Cluster(error)) if error.is_transient() && attempts.begin_next() => {
                 out.hint(format!("{}: going on with a new snapshot", error.message));
-                attempt += 1;
             }
             Err(FetchError::Cluster(error)) => return Err(error).during(&step),
             Err(FetchError::Local(failure)) => return Err(failure.during(&step)),
@@ -101,6 +101,35 @@ fn prune_backups(
     backups.sweep(lock).map(drop)
 }
 
+/// Decides whether an interrupted backup is tried again. A node closes each connection after an hour, so a long backup
+/// needs many attempts. Each has a new snapshot, so one that is slower than the cluster's changes would never end.
+struct Attempts {
+    /// The smallest number of bytes that were ever left to download.
+    least_bytes_left: u64,
+    /// Number of attempts, including the current one, that have begun since `least_bytes_left` last fell.
+    stalled: u32,
+}
+
+impl Attempts {
+    fn new() -> Self {
+        Self { least_bytes_left: u64::MAX, stalled: 1 }
+    }
+
+    /// Records that a file is complete, and that the current snapshot has `bytes_left` more to download.
+    fn record_file(&mut self, bytes_left: u64) {
+        if bytes_left < self.least_bytes_left {
+            self.least_bytes_left = bytes_left;
+            self.stalled = 0;
+        }
+    }
+
+    /// Counts another attempt. Returns false if the backup must be given up instead.
+    fn begin_next(&mut self) -> bool {
+        self.stalled += 1;
+        self.stalled <= STALLED_ATTEMPTS_MAX
+    }
+}
+
 /// The reason why no backup was written.
 enum FetchError {
     Cluster(Error),
@@ -136,6 +165,7 @@ fn write_error_mapper(place: &BackupDestination) -> impl Fn(BackupError) -> Fetc
 async fn download_backup(
     client: &Client,
     place: &mut BackupDestination,
+    attempts: &mut Attempts,
     args: &BackupCreateArgs,
     out: Output,
 ) -> std::result::Result<(String, BackupRecord, u64), FetchError> {
@@ -169,6 +199,7 @@ async fn download_backup(
             }
         }
         place.finish(*file).map_err(&failed)?;
+        attempts.record_file(total.saturating_sub(fetched));
         if let Some(later) = missing.get(at + PREFETCH_FILES) {
             backup.ask(&later.hash);
         }
@@ -186,4 +217,34 @@ fn require_free_space(dir: &Path, needed: u64) -> Result<()> {
     }
     let why = format!("found {} of free disk space, expected {} for the new data", bytes(free), bytes(needed));
     Err(Failure::local(why).remedy("free space there, or use a folder on another disk"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of attempts until the backup is given up, or 100. Each attempt is cut off with the number of
+    /// bytes left that `bytes_left` gives for it, or before its first file is complete.
+    fn count_attempts(bytes_left: impl Fn(u64) -> Option<u64>) -> u64 {
+        let mut attempts = Attempts::new();
+        let is_last = |attempt: &u64| {
+            if let Some(left) = bytes_left(*attempt) {
+                attempts.record_file(left);
+            }
+            !attempts.begin_next()
+        };
+        (1..100).find(is_last).unwrap_or(100)
+    }
+
+    #[test]
+    fn a_backup_goes_on_for_as_long_as_it_nears_its_end() {
+        assert_eq!(count_attempts(|attempt| Some(1_000 - attempt)), 100);
+        assert_eq!(count_attempts(|attempt| attempt.is_multiple_of(4).then_some(1_000 - attempt)), 100);
+    }
+
+    #[test]
+    fn a_backup_that_gets_nothing_or_falls_behind_the_cluster_is_given_up() {
+        assert_eq!(count_attempts(|_| None), 4);
+        assert_eq!(count_attempts(|attempt| Some(1_000 + attempt)), 5);
+    }
 }
