@@ -23,6 +23,7 @@ use unibus_raft_store::RaftTiming;
 use super::error::ConfigError;
 use super::fields::keys_of;
 use super::keys::{Override, parse};
+use super::size::{check_file_size, read_limited};
 use super::store::StoreSection;
 
 /// The keys of `node.toml`; `[]` marks a list of tables.
@@ -271,11 +272,16 @@ impl From<&PlanNode> for NodeSection {
     }
 }
 
-/// Reads `node.toml` and applies the overrides.
+/// Reads `node.toml` and applies the overrides. Fails if it, or a file that it names, exceeds the size limit.
 pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError> {
     let text = read_text(path)?;
     let mut file: NodeFile = parse(&text, path, &NODE_KEYS, overrides)?;
     file.limits.user_connections()?;
+    let admin_files = [file.admin.token_file.clone(), file.admin.client_ca.clone()].into_iter().flatten();
+    for name in file.tls.all().into_iter().chain(admin_files) {
+        let named = path.parent().unwrap_or(Path::new("")).join(name);
+        check_file_size(&named).map_err(|cause| ConfigError::Read { path: named.clone(), cause })?;
+    }
     // A bundle cannot hold the data, so a relative directory is beside it. `resolve` refuses one that begins with ~.
     if let Some(bundle) = bundle::containing(path).filter(|_| !file.data_dir.starts_with("~")) {
         let beside = std::path::absolute(bundle.with_file_name(&file.data_dir));
@@ -286,7 +292,7 @@ pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError
 
 /// Reads a text file in any encoding that editors commonly save.
 pub fn read_text(path: &Path) -> Result<zeroize::Zeroizing<String>, ConfigError> {
-    let read = || Ok(text::decode(&bundle::read(path)?)?);
+    let read = || Ok(text::decode(&read_limited(path)?)?);
     read().map_err(|cause| ConfigError::Read { path: path.into(), cause })
 }
 
