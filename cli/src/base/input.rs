@@ -11,6 +11,8 @@ use super::exit::{Failure, Result};
 
 /// Maximum size of a file that is read into memory. It is enough for the export of 100,000 rooms.
 pub const FILE_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a file of settings, certificates or secrets. It is enough for a `gate.toml` with 20,000 tokens.
+pub const CONFIG_BYTES_MAX: usize = 4 << 20;
 
 /// A size limit for a message or a value, with the wording of the error for exceeding it.
 #[derive(Clone, Copy, Debug)]
@@ -50,17 +52,23 @@ impl SizeLimit {
 /// Reads `source` to its end. Fails with [`io::ErrorKind::FileTooLarge`] if it has more than `bytes_max` bytes, which
 /// should be a multiple of 1 KiB.
 pub fn read_at_most(source: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    read_into(Vec::new(), source, bytes_max)
+}
+
+/// Like [`read_at_most`], for the file at `path`, which may be a device or a pipe.
+pub fn read_file(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    // A buffer that grows would leave copies of a secret in memory.
+    let size = file.metadata()?.len().min(bytes_max as u64) as usize;
+    read_into(Vec::with_capacity(size + 1), file, bytes_max)
+}
+
+fn read_into(mut bytes: Vec<u8>, source: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
     // One byte more than fits reveals that the input is too large.
     if source.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? > bytes_max {
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, describe_exceeded_limit("input", bytes_max)));
     }
     Ok(bytes)
-}
-
-/// Reads a file of at most [`FILE_BYTES_MAX`]. The path may be that of a device or a pipe.
-pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
-    read_at_most(File::open(path)?, FILE_BYTES_MAX)
 }
 
 /// Returns the `NAME` part if the argument `key` has the form `NAME=VALUE`. Trailing `=` signs, as in base64 padding,

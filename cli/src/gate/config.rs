@@ -185,6 +185,7 @@ impl Config {
         let written = contents.read(path).and_then(|bytes| Ok(text::decode(bytes)?)).map_err(|error| {
             let remedy = match error.kind() {
                 io::ErrorKind::PermissionDenied => "let the gate's user read the file: check its owner, group and mode",
+                io::ErrorKind::FileTooLarge => "check that --config names the gate's configuration file",
                 _ => "to create the file with a first token, run: unibusctl gate token NAME --publish FILTER",
             };
             Failure::local(format!("read {}: {error}", path.display())).remedy(remedy)
@@ -197,7 +198,7 @@ impl Config {
             failures.push(failure.during("tls"));
         }
         for hook in &mut config.hook {
-            match Secret::load(&dir.join(&hook.secret_file), contents) {
+            match hook.load_secret(dir, contents) {
                 Ok(secret) => hook.secret = Some(secret),
                 Err(failure) => failures.push(failure.during(format!("hook {:?} cannot work", hook.name))),
             }

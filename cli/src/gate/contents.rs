@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::{fs, io, mem};
+use std::{io, mem};
 
 use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use crate::base::exit::Failure;
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 
 /// The OS errors that count as transient, because they come from the process or the storage and not from the file. Any
 /// other error may mean that the operator has withdrawn the file on purpose.
@@ -34,7 +35,7 @@ impl FileCache {
 
     /// Reads a file. After a transient error, it returns the content cached by the previous reload, if there is any.
     pub fn read(&mut self, path: &Path) -> io::Result<&[u8]> {
-        self.cache_or_fall_back(path, fs::read(path))
+        self.cache_or_fall_back(path, read_file(path, CONFIG_BYTES_MAX))
     }
 
     fn cache_or_fall_back(&mut self, path: &Path, found: io::Result<Vec<u8>>) -> io::Result<&[u8]> {

@@ -176,7 +176,8 @@ impl Forward {
         if self.origin.as_ref().is_some_and(|hook| hook.secret.is_none()) {
             return Err(Failure::local("the secret_file of its hook cannot be used"));
         }
-        self.secret = self.secret_file.as_ref().map(|file| Secret::load(&dir.join(file), contents)).transpose()?;
+        let secret_file = self.secret_file.as_ref().map(|file| dir.join(file));
+        self.secret = secret_file.map(|path| Secret::load_for_standard_webhooks(&path, contents)).transpose()?;
         if let Some(file) = &self.ca {
             self.authorities =
                 config::read_certificates(&dir.join(file), contents).map_err(|failure| failure.during("ca"))?;

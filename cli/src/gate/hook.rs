@@ -21,6 +21,7 @@ use unibus_proto::v1::{Header, RoomRetention};
 
 use super::Gate;
 use super::config;
+use super::contents::FileCache;
 use super::encoding::{Encoding, gunzip};
 use super::problem::Problem;
 use super::publish::{VIA_HEADER, scope_key_to_token};
@@ -72,6 +73,15 @@ impl Hook {
     /// Returns `hook/NAME`, the value of the header [`VIA_HEADER`] in the messages that this webhook stores.
     pub fn via(&self) -> String {
         format!("hook/{}", self.name)
+    }
+
+    /// Reads the secret from `secret_file`, whose path is relative to `dir`.
+    pub fn load_secret(&self, dir: &std::path::Path, contents: &mut FileCache) -> Result<Secret, Failure> {
+        let path = dir.join(&self.secret_file);
+        match self.kind {
+            Kind::Standard | Kind::Gitlab => Secret::load_for_standard_webhooks(&path, contents),
+            Kind::Github | Kind::Forgejo | Kind::Drone | Kind::Token => Secret::load(&path, contents),
+        }
     }
 }
 
@@ -198,11 +208,8 @@ impl DeliveryVerifier<'_> {
             .is_ok_and(|seconds: u64| seconds.saturating_mul(1_000).abs_diff(now_ms) < CLOCK_SKEW_MS_MAX);
         let (secret, content) =
             (self.secret.standard_webhooks_key(), standard_webhooks_signed_bytes(id, seconds, body));
-        let is_signed = |signature: &str| {
-            let signature = signature.strip_prefix("v1,").and_then(|text| BASE64.decode(text).ok());
-            signature.is_some_and(|signature| secret.has_signed(&content, &signature))
-        };
-        is_fresh && proof.split(' ').any(is_signed)
+        let signatures = proof.split(' ').filter_map(|signature| BASE64.decode(signature.strip_prefix("v1,")?).ok());
+        is_fresh && secret.has_signed_any(&content, signatures)
     }
 
     /// Verifies an HTTP signature of the form `keyId="hmac-key",algorithm="hmac-sha256",headers="date
@@ -444,6 +451,24 @@ mod tests {
 
     fn is_genuine(kind: Kind, headers: &[(&'static str, String)], body: &[u8]) -> bool {
         DeliveryVerifier { kind, secret: &SECRET.into() }.is_genuine(&header_map(headers), body, NOW_MS)
+    }
+
+    /// Hashing the body for each signature would take 64 GB of hashing here.
+    #[test]
+    fn a_body_is_hashed_once_for_all_its_signatures() {
+        let body = vec![b'x'; 4 << 20];
+        let seconds = (NOW_MS / 1_000).to_string();
+        let right = BASE64.encode(Secret::from(SECRET).sign(&standard_webhooks_signed_bytes("a", &seconds, &body)));
+        let is_accepted = |last: &str| {
+            let signatures = format!("{}v1,{last}", "v1, ".repeat(16_000));
+            let headers =
+                [("webhook-id", "a".into()), ("webhook-timestamp", seconds.clone()), ("webhook-signature", signatures)];
+            is_genuine(Kind::Standard, &headers, &body)
+        };
+
+        let began = std::time::Instant::now();
+        assert!(is_accepted(&right) && !is_accepted(&BASE64.encode([0; 32])));
+        assert!(began.elapsed() < Duration::from_secs(20));
     }
 
     #[test]

@@ -30,6 +30,10 @@ use crate::operations::open_rooms::writer::Published;
 const LINES_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of lines that one request can publish.
 const LINES_MAX: usize = 10_000;
+/// Maximum size of the headers of all messages of such a request. Each line gets its own copy of the request's headers.
+const LINES_HEADERS_BYTES_MAX: usize = 8 << 20;
+/// The memory that a header takes besides its name and value, in bytes.
+const HEADER_OVERHEAD_BYTES: usize = 64;
 /// The HTTP header with the idempotency key, which makes a request safe to repeat.
 const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 const KEY_BYTES_MAX: usize = 255;
@@ -60,6 +64,8 @@ pub async fn publish(State(gate): State<Arc<Gate>>, Path(room): Path<String>, re
     let held = gate.memory.read(&parts.headers, body, bytes_max).await?;
     let bodies = if is_lines { split_into_lines(&held.bytes)? } else { vec![held.bytes.clone()] };
     let count = bodies.len();
+    let _copies =
+        if is_lines { Some(gate.memory.reserve(size_of_header_copies(&headers, count)?).await?) } else { None };
     let messages = bodies.into_iter().map(|body| Message { headers: headers.clone(), body }).collect();
     let sent = match &key {
         None => gate.rooms.get_to_publish(&room).await?.publish(messages, ttl).await,
@@ -172,10 +178,11 @@ fn split_into_lines(body: &[u8]) -> Result<Vec<Bytes>, Problem> {
     if matches!(text.as_str(), "" | "\n" | "\r\n") {
         return Err(Problem::invalid("found no lines in the body, expected one line per message"));
     }
-    let lines: Vec<_> = text.lines().collect();
-    if lines.len() > LINES_MAX {
-        return Err(Problem::invalid(format!("found {} lines, but the limit is {LINES_MAX}", lines.len())));
+    let count = text.lines().count();
+    if count > LINES_MAX {
+        return Err(Problem::invalid(format!("found {count} lines, but the limit is {LINES_MAX}")));
     }
+    let lines: Vec<_> = text.lines().collect();
     if let Some(at) = lines.iter().position(|line| line.len() > BODY_BYTES_MAX) {
         let (line, found) = (at + 1, lines[at].len());
         return Err(Problem::invalid(format!(
@@ -183,6 +190,23 @@ fn split_into_lines(body: &[u8]) -> Result<Vec<Bytes>, Problem> {
         )));
     }
     Ok(lines.into_iter().map(|line| Bytes::copy_from_slice(line.as_bytes())).collect())
+}
+
+/// Returns the size of `headers` in the messages of so many `lines`. Fails with 413 if it exceeds the limit.
+fn size_of_header_copies(headers: &[Header], lines: usize) -> Result<usize, Problem> {
+    let per_line: usize =
+        headers.iter().map(|header| header.name.len() + header.value.len() + HEADER_OVERHEAD_BYTES).sum();
+    let total = per_line * lines;
+    if total <= LINES_HEADERS_BYTES_MAX {
+        return Ok(total);
+    }
+    let message = format!(
+        "found {lines} lines with {per_line} bytes of headers each, but the limit for the headers of all lines is {} \
+         MiB; nothing was stored",
+        LINES_HEADERS_BYTES_MAX >> 20
+    );
+    let remedy = format!("with these headers, send at most {} lines in a request", LINES_HEADERS_BYTES_MAX / per_line);
+    Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, ErrorCode::Invalid, message).remedy(remedy))
 }
 
 /// Prefixes an idempotency key with the token's name, so that the keys of different tokens cannot collide.

@@ -202,7 +202,8 @@ pub struct BufferedBody {
 }
 
 impl BodyMemory {
-    async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Problem> {
+    /// Reserves memory until the permit is dropped. Fails with 503 if other requests hold it for too long.
+    pub async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Problem> {
         let pool = if bytes > SMALL_BODY_BYTES_MAX { &self.large } else { &self.small };
         let kib = (bytes >> 10) as u32 + 1;
         let memory = tokio::time::timeout(MEMORY_WAIT_TIMEOUT, pool.clone().acquire_many_owned(kib)).await;

@@ -47,13 +47,25 @@ impl Secret {
         let line = line.map_err(|error| failed(error.to_string()))?.unwrap_or_default();
         let line = line.trim();
         if line.len() < 8 {
-            return Err(failed("found fewer than 8 characters".into()).remedy(format!(
-                "generate a new secret with `(umask 077; echo whsec_$(openssl rand -base64 32) > {})`, then configure \
-                 the same secret in the service at the other end of the webhook",
-                path.display()
-            )));
+            return Err(failed("found fewer than 8 characters".into()).remedy(new_secret_remedy(path)));
         }
         Ok(line.into())
+    }
+
+    /// Like [`load`](Self::load), but fails if a `whsec_` secret is not base64. The other end of the webhook would
+    /// derive another key from it, or none.
+    pub fn load_for_standard_webhooks(path: &Path, contents: &mut FileCache) -> Result<Self> {
+        let secret = Self::load(path, contents)?;
+        if secret.0.starts_with(STANDARD_SECRET_PREFIX.as_bytes()) && secret.decode_standard_key().is_none() {
+            let message = format!(
+                "secret_file {}: found other text after {STANDARD_SECRET_PREFIX}, expected base64 with its padding",
+                path.display()
+            );
+            return Err(
+                Failure::local(message).remedy(format!("copy the whole secret again, or {}", new_secret_remedy(path)))
+            );
+        }
+        Ok(secret)
     }
 
     /// Returns the raw bytes of the secret.
@@ -76,6 +88,14 @@ impl Secret {
         hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), bytes, signature).is_ok()
     }
 
+    /// Returns whether any of `signatures` is the HMAC of `bytes` under this secret. It hashes `bytes` only once, and
+    /// each comparison takes constant time.
+    pub fn has_signed_any(&self, bytes: &[u8], mut signatures: impl Iterator<Item = Vec<u8>>) -> bool {
+        // ring compares in constant time only as a part of verifying, so the signatures are compared by their HMACs.
+        let expected = self.sign(&self.sign(bytes));
+        signatures.any(|signature| self.has_signed(&signature, &expected))
+    }
+
     /// Returns whether `text` equals the secret. The comparison takes constant time.
     pub fn matches_text(&self, text: &str) -> bool {
         const COMPARED: &[u8] = b"unibus/compare";
@@ -85,12 +105,21 @@ impl Secret {
     /// Returns the signing key for Standard Webhooks: the decoded bytes of a `whsec_` secret, or else the secret
     /// itself.
     pub fn standard_webhooks_key(&self) -> Self {
-        let text = std::str::from_utf8(&self.0).ok().and_then(|text| text.strip_prefix(STANDARD_SECRET_PREFIX));
-        match text.and_then(|text| BASE64.decode(text).ok()) {
-            Some(bytes) => Self(Arc::new(Zeroizing::new(bytes))),
-            None => self.clone(),
-        }
+        self.decode_standard_key().unwrap_or_else(|| self.clone())
     }
+
+    fn decode_standard_key(&self) -> Option<Self> {
+        let encoded = self.0.strip_prefix(STANDARD_SECRET_PREFIX.as_bytes())?;
+        Some(Self(Arc::new(Zeroizing::new(BASE64.decode(encoded).ok()?))))
+    }
+}
+
+fn new_secret_remedy(path: &Path) -> String {
+    format!(
+        "generate a new secret with `(umask 077; echo whsec_$(openssl rand -base64 32) > {})`, then configure the same \
+         secret in the service at the other end of the webhook",
+        path.display()
+    )
 }
 
 /// Returns the bytes that a Standard Webhooks signature covers: `id.seconds.body`.

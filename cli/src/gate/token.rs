@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 
 use super::config;
 use crate::base::exit::{Failure, Result};
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 use crate::base::output::Output;
 use crate::operations::StateRights;
 use crate::operations::state::rights::Right;
@@ -40,12 +41,12 @@ pub fn add_token(
     let real = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).map_err(failed)?;
     let folder = fs::File::open(real.parent().unwrap_or(&real)).map_err(failed)?;
     folder.lock().map_err(failed)?;
-    let before = match fs::read(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+    let before = match read_file(path, CONFIG_BYTES_MAX).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(written) => written.to_string(),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
             format!("listen = \"{}\"\n", config::LISTEN_DEFAULT)
         }
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(Failure::local(format!("read {}: {error}", path.display()))),
     };
     let token = generate_token();
     let hash = hex::encode(sha256(token.as_bytes()));
@@ -63,6 +64,11 @@ pub fn add_token(
         written += &format!("{} = {}\n", right.as_str(), list(right.rooms(state)));
     }
     // The file is written only if the gate would accept it.
+    if written.len() > CONFIG_BYTES_MAX {
+        let limit = CONFIG_BYTES_MAX >> 20;
+        let message = format!("token {name}: {} would exceed the {limit} MiB limit", path.display());
+        return Err(Failure::local(message).remedy("delete unused tokens from the file"));
+    }
     config::Config::parse(path, &written)?;
     rewrite(path, written.as_bytes(), PRIVATE_MODE).map_err(failed)?;
     out.json_or_text("gate_token", || json!({ "name": name, "token": token.as_str() }), || token.to_string())?;
@@ -99,6 +105,19 @@ mod tests {
             }
         });
         assert_eq!(config::Config::load(path, &mut FileCache::default()).unwrap().token.len(), 6);
+    }
+
+    #[test]
+    fn a_token_does_not_make_the_file_too_large_for_the_gate() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("gate.toml");
+        let out = Output { json: true, strict: false, out_tty: false, err_tty: false };
+        fs::write(&path, "#".repeat(CONFIG_BYTES_MAX)).unwrap();
+
+        let refused = add_token(&path, "ci", &["ops".parse().unwrap()], &[], &StateRights::default(), out).unwrap_err();
+
+        assert!(refused.message.contains("would exceed the 4 MiB limit"), "{refused:?}");
+        assert!(config::Config::load(&path, &mut FileCache::default()).unwrap().token.is_empty());
     }
 
     #[test]

@@ -36,6 +36,8 @@ use crate::session::During;
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Default time for which `POST /rooms/SUBJECT/ask` waits for a reply.
 const ASK_WAIT_DEFAULT: Duration = Duration::from_secs(10);
+/// Maximum number of jobs in one fetch.
+const FETCH_JOBS_MAX: u64 = 100;
 /// Maximum body size, in bytes, of a request that reports the outcomes of fetched jobs. It holds the handles of
 /// [`UNACKED_MAX`] jobs.
 const SETTLE_BODY_BYTES_MAX: usize = 128 << 10;
@@ -115,7 +117,7 @@ pub async fn fetch_jobs(
     let (request, _) = request.into_parts();
     let (room, name) = authorize_consumer(&gate, &request.headers, &room, &name)?;
     let mut options = QueryOptions::of(&request.uri)?;
-    let count = options.number("count", 1..=100)?.unwrap_or(1) as u32;
+    let count = options.number("count", 1..=FETCH_JOBS_MAX)?.unwrap_or(1) as u32;
     let wait = options.take("wait", parse::duration)?.unwrap_or_default().min(WAIT_MAX);
     options.finish("count, wait")?;
     let token = gate.authorize(&request.headers, Action::Subscribe, &room)?;

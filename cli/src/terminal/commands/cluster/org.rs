@@ -51,7 +51,7 @@ pub async fn apply(args: &ApplyArgs, global: &Global, out: Output) -> Result<u8>
 async fn read_file_or_stdin(path: PathBuf) -> io::Result<Vec<u8>> {
     let read = move || match path.as_os_str() == "-" {
         true => read_at_most(io::stdin(), FILE_BYTES_MAX),
-        false => read_file(&path),
+        false => read_file(&path, FILE_BYTES_MAX),
     };
     tokio::task::spawn_blocking(read).await?
 }

@@ -12,6 +12,7 @@ use unibus_proto::v1::Spare;
 use zeroize::Zeroizing;
 
 use crate::base::exit::{Failure, Result};
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 
 /// Path of the file that lists the nodes, relative to the folder that `unibus-node plan` has written.
 const NODES_FILE: &str = "ca/nodes.toml";
@@ -47,7 +48,7 @@ pub fn read_client_authority_keys(plan: &Path) -> Result<Vec<Zeroizing<Vec<u8>>>
         }
         let path = entry.path();
         warn_if_exposed(&path);
-        let read = Zeroizing::new(std::fs::read(&path).map_err(|error| unreadable(&path, &error))?);
+        let read = Zeroizing::new(read_file(&path, CONFIG_BYTES_MAX).map_err(|error| unreadable(&path, &error))?);
         let pem = text::decode(&read).map_err(|error| unreadable(&path, &error))?;
         let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).ok();
         let key = key.map(|key| Zeroizing::new(key.secret_pkcs8_der().to_vec()));
@@ -109,7 +110,7 @@ pub fn read_inventory(plan: &Path) -> Result<PlanInventory> {
     require_plan_folder(plan)?;
     let path = plan.join(NODES_FILE);
     let failed = |why: String| Failure::local(format!("read {}: {why}", path.display()));
-    let bytes = std::fs::read(&path).map_err(|error| failed(error.to_string()))?;
+    let bytes = read_file(&path, CONFIG_BYTES_MAX).map_err(|error| failed(error.to_string()))?;
     let written = text::decode(&bytes).map_err(|error| failed(error.to_string()))?;
     let mut file: NodesFile = toml::from_str(&written).map_err(|error| failed(error.to_string()))?;
 

@@ -11,7 +11,7 @@ use unibus_host::input::{address, text};
 use unibus_proto::id::Handle;
 
 use crate::base::exit::{Failure, Result};
-use crate::base::input::read_file;
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 use crate::base::output::{FIELD_VALUE_COLUMNS, Output};
 use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{Session, passphrase, uses_environment};
@@ -69,7 +69,7 @@ fn validate_ca_file(path: &Path) -> Result<()> {
             "ask the cluster's operator for client-ca.crt, which is in each folder written by `unibus-node plan`";
         Err(Failure::local(format!("--ca: {}: {found}", path.display())).remedy(remedy))
     };
-    match read_file(path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+    match read_file(path, CONFIG_BYTES_MAX).and_then(|bytes| Ok(text::decode(&bytes)?)) {
         Ok(text) if CertificateDer::from_pem_slice(text.as_bytes()).is_ok() => Ok(()),
         Ok(_) => refused("found no certificate, expected one in PEM format".into()),
         Err(error) => refused(error.to_string()),

@@ -4,7 +4,12 @@
 
 use adotenv::{DiagnosticCode, Dialect, Entry, Quote, Severity, parse_with};
 
-use super::{Values, validate_prefixed_key, validate_value_size};
+use super::{Values, check_key_count, validate_prefixed_key, validate_value_size};
+use crate::base::output::thousands;
+
+/// Maximum number of lines in a `.env` file, which allows a comment for each key of a full room. Parsing takes up to
+/// 1 KiB of memory for a line, however short it is.
+const LINES_MAX: usize = 400_000;
 
 const NO_ASSIGNMENT_ERROR: &str = "expected NAME=VALUE; a value of several lines needs quotes";
 const WRAPPED_BASE64_ERROR: &str = "this looks like the end of a base64 value that is wrapped over several lines; \
@@ -22,6 +27,7 @@ const INVALID_NAME_ERROR: &str = "expected a name of ASCII letters, digits, `_`,
 pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
     // Both libraries do this when they read a file, also inside quotes.
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    check_line_count(&text)?;
     let (python, diagnostics) = parse_with(&text, Dialect::PYTHON_DOTENV);
     let (node, _) = parse_with(&text, Dialect::NODE_DOTENV);
     let malformed = diagnostics
@@ -45,6 +51,7 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
             validate_prefixed_key(prefix, entry.key()).map_err(in_line)?,
             validate_value_size(value.as_bytes()).map_err(in_line)?,
         );
+        check_key_count(&values).map_err(in_line)?;
     }
 
     match (malformed, node_entries.next()) {
@@ -52,6 +59,16 @@ pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
         (None, Some(extra)) => Err(format!("line {}: only some readers of .env files find a key here", extra.line())),
         (None, None) => Ok(values),
     }
+}
+
+/// Fails if `text` has too many lines to be parsed as a `.env` file.
+pub fn check_line_count(text: &str) -> Result<(), String> {
+    let lines = text.lines().count();
+    if lines <= LINES_MAX {
+        return Ok(());
+    }
+    let (found, limit) = (thousands(lines as u64), thousands(LINES_MAX as u64));
+    Err(format!("found {found} lines, but a .env file may have at most {limit}"))
 }
 
 fn require_same_value_in_both_dialects<'a>(python: Entry<'a>, node: Option<Entry<'_>>) -> Result<&'a str, String> {

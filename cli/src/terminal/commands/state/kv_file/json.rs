@@ -1,26 +1,43 @@
 //! Parses and writes a room's keys as one JSON object. A value that is not UTF-8 is written as `{"base64": "..."}`.
 //!
-//! Names and values are checked while they are parsed, so that serde_json adds the line to each error.
+//! Names and values are checked while they are parsed, so that serde_json adds the line to each error. No tree of the
+//! whole input is built, because it could take a hundred times the size of the input.
 
 use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, Visitor};
+use serde::Deserialize;
+use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Value, json};
 
-use super::{EXPORT_SCHEMA, Values, validate_prefixed_key, validate_value_size};
+use super::{EXPORT_SCHEMA, Values, check_key_count, validate_prefixed_key, validate_value_size};
 use crate::base::output::with_schema;
 
 /// Parses an object of keys, or the output of `kv export --json`.
 pub fn parse(text: &str, prefix: &str) -> Result<Values, String> {
-    let whole: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
-    let is_wrapped = whole["schema"] == with_schema(EXPORT_SCHEMA, json!({}))["schema"] && whole["keys"].is_object();
-    let parsed = match is_wrapped {
-        true => (&whole["keys"]).deserialize_map(KeysVisitor { prefix }),
-        false => serde_json::Deserializer::from_str(text).deserialize_map(KeysVisitor { prefix }),
+    serde_json::from_str::<IgnoredAny>(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let mut input = serde_json::Deserializer::from_str(text);
+    let parsed = match is_export(text) {
+        true => input.deserialize_map(ExportVisitor { prefix }),
+        false => input.deserialize_map(KeysVisitor { prefix }),
     };
     parsed.map_err(|error| error.to_string())
+}
+
+/// Returns whether `text` is the output of `kv export --json`.
+fn is_export(text: &str) -> bool {
+    #[derive(Deserialize)]
+    struct AnyObject {}
+    #[derive(Deserialize)]
+    struct Export {
+        schema: String,
+        #[serde(rename = "keys")]
+        _keys: AnyObject,
+    }
+
+    let expected = with_schema(EXPORT_SCHEMA, json!({}));
+    serde_json::from_str::<Export>(text).is_ok_and(|export| expected["schema"] == export.schema)
 }
 
 /// Returns a JSON object with one member for each key and its value.
@@ -32,8 +49,41 @@ pub fn render(values: &Values) -> Value {
     Value::Object(values.iter().map(member).collect::<Map<_, _>>())
 }
 
+/// Parses the member `keys` of the output of `kv export --json`, and skips the other members.
+struct ExportVisitor<'a> {
+    prefix: &'a str,
+}
+
+impl<'de> Visitor<'de> for ExportVisitor<'_> {
+    type Value = Values;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Values, A::Error> {
+        let mut values = Values::new();
+        while let Some(name) = map.next_key::<String>()? {
+            if name == "keys" {
+                values = map.next_value_seed(KeysVisitor { prefix: self.prefix })?;
+            } else {
+                map.next_value::<IgnoredAny>()?;
+            }
+        }
+        Ok(values)
+    }
+}
+
 struct KeysVisitor<'a> {
     prefix: &'a str,
+}
+
+impl<'de> DeserializeSeed<'de> for KeysVisitor<'_> {
+    type Value = Values;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Values, D::Error> {
+        deserializer.deserialize_map(self)
+    }
 }
 
 impl<'de> Visitor<'de> for KeysVisitor<'_> {
@@ -51,6 +101,7 @@ impl<'de> Visitor<'de> for KeysVisitor<'_> {
                 return Err(A::Error::custom(format!("found the name {name:?} a second time")));
             }
             values.insert(key, map.next_value_seed(ValueVisitor)?);
+            check_key_count(&values).map_err(A::Error::custom)?;
         }
         Ok(values)
     }
@@ -98,7 +149,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
         if map.next_key::<String>()?.as_deref() != Some("base64") {
             return Err(nested());
         }
-        let bytes = map.next_value::<Value>()?.as_str().and_then(|text| BASE64.decode(text).ok());
+        let bytes = map.next_value::<String>().ok().and_then(|text| BASE64.decode(text).ok());
         let bytes = bytes.ok_or_else(|| A::Error::custom("invalid base64"))?;
         if map.next_key::<String>()?.is_some() {
             return Err(nested());

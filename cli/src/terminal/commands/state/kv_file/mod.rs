@@ -2,11 +2,12 @@
 
 mod dotenv;
 mod json;
+mod space;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::io;
 use std::path::Path;
 
 use futures::future::join_all;
@@ -14,12 +15,13 @@ use serde_json::json;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_host::input::text;
 use unibus_proto::code::ErrorCode;
+use unibus_proto::limits::ROOM_STATE_ENTRIES_MAX;
 use unibus_proto::subject::Subject;
 
 use super::open;
 use crate::base::exit::{Failure, Result};
-use crate::base::input::{SizeLimit, assigned_name, read_at_most};
-use crate::base::output::{Output, count, with_schema};
+use crate::base::input::{SizeLimit, assigned_name, read_at_most, read_file};
+use crate::base::output::{Output, count, thousands, with_schema};
 use crate::base::parse::is_variable_name;
 use crate::base::warning::WarningCode;
 use crate::operations::state::{abbreviated_names, escape_for_display, failure};
@@ -56,6 +58,8 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
     let snapshot = state.list(prefix).await.during(&step)?;
     let stored: BTreeMap<_, _> = snapshot.entries.iter().map(|entry| (&entry.name, entry)).collect();
     values.retain(|key, value| !stored.get(key).is_some_and(|entry| has_value(entry, value)));
+    let usage = space::usage_after_import(&state, prefix, &stored, &values).await;
+    usage.and_then(space::Usage::check).map_err(|failure| failure.during(&step))?;
     let assignment = values.keys().find_map(|key| assigned_name(key)).map(|name| {
         let message = format!("the key that begins with {name:?} looks like NAME=VALUE, and keys are never encrypted");
         WarningCode::AssignmentAsKey.with(message)
@@ -87,10 +91,15 @@ pub async fn import(args: &KvImportArgs, global: &Global, out: Output) -> Result
 /// Reads and parses the keys to import from the file `path`, or from standard input if `path` is `None`.
 fn read_import_file(path: Option<&Path>, prefix: &str) -> Result<Values> {
     let bytes = match path {
-        Some(path) => File::open(path).and_then(|file| read_at_most(file, FILE_BYTES_MAX)),
-        None => read_at_most(std::io::stdin(), FILE_BYTES_MAX),
+        Some(path) => read_file(path, FILE_BYTES_MAX),
+        None => read_at_most(io::stdin(), FILE_BYTES_MAX),
     };
-    let bytes = bytes.map_err(|error| Failure::local(error.to_string()))?;
+    let bytes = bytes.map_err(|error| match error.kind() {
+        io::ErrorKind::FileTooLarge => {
+            Failure::local(error.to_string()).remedy("no key was written; import the input in parts")
+        }
+        _ => Failure::local(error.to_string()),
+    })?;
     parse(&bytes, prefix).map_err(|why| {
         Failure::of_code(ErrorCode::Invalid, why).remedy("no key was written; correct the input and import it again")
     })
@@ -111,6 +120,14 @@ fn validate_prefixed_key(prefix: &str, name: &str) -> std::result::Result<String
     let key = format!("{prefix}{name}");
     StateKind::Key.check_name(&key)?;
     Ok(key)
+}
+
+/// Fails if `values` has more keys than a room can hold.
+fn check_key_count(values: &Values) -> std::result::Result<(), String> {
+    if values.len() as u64 <= ROOM_STATE_ENTRIES_MAX {
+        return Ok(());
+    }
+    Err(format!("found more than the {} keys that a room can hold", thousands(ROOM_STATE_ENTRIES_MAX)))
 }
 
 /// Returns a copy of `bytes`, or an error if they exceed the size limit of a value.
@@ -152,7 +169,9 @@ async fn write_values_in_batches(
             None => {}
             Some(failure) if written == 0 => return Err(failure),
             Some(failure) => {
-                let progress = format!("wrote {written} of {} keys, and another import writes the rest", values.len());
+                let is_full = failure.code == ErrorCode::QuotaExceeded.as_str();
+                let rest = if is_full { "" } else { ", and another import writes the rest" };
+                let progress = format!("wrote {written} of {} keys{rest}", values.len());
                 return Err(failure.partly().during(progress));
             }
         }
@@ -194,7 +213,8 @@ pub async fn export(args: &KvExportArgs, global: &Global, out: Output) -> Result
         let keys = count(expiring as u64, "key");
         out.warn(WarningCode::LeftOut.with(format!("the output lacks the time to live of {keys}")));
     }
-    if text.len() >= FILE_BYTES_MAX {
+    let is_dotenv = !out.json && matches!(args.format, ExportFormat::Env);
+    if text.len() >= FILE_BYTES_MAX || (is_dotenv && dotenv::check_line_count(&text).is_err()) {
         let message = "the output is too large for `kv import`; export it in parts with --prefix";
         out.warn(WarningCode::ExportMisread.with(message));
     }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use unibus_host::input::text;
 
 use crate::base::exit::{Failure, Result};
-use crate::base::input::read_file;
+use crate::base::input::{FILE_BYTES_MAX, read_file};
 use crate::base::output::{Output, thousands};
 
 /// The metrics to compare. Each has its JSON path, whether higher is better, and whether a worse value counts as a
@@ -55,8 +55,9 @@ impl Baseline {
     /// Reads the output of a run with `--json`.
     pub fn read(path: &Path) -> Result<Self> {
         let wrong = |why: String| Failure::usage(format!("--compare {}: {why}", path.display()));
-        let text =
-            read_file(path).and_then(|bytes| Ok(text::decode(&bytes)?)).map_err(|error| wrong(error.to_string()))?;
+        let text = read_file(path, FILE_BYTES_MAX)
+            .and_then(|bytes| Ok(text::decode(&bytes)?))
+            .map_err(|error| wrong(error.to_string()))?;
         let last = text.lines().rfind(|line| !line.trim().is_empty()).unwrap_or_default();
         let value: Value = serde_json::from_str(last)
             .map_err(|error| wrong(format!("{error}; expected the --json output of an earlier benchmark")))?;

@@ -19,7 +19,7 @@ use super::measure::Measurement;
 use super::report::{Report, throughput_text};
 use super::{BenchRooms, run_outcome, run_with_progress};
 use crate::base::exit::{Failure, Result};
-use crate::base::input::read_file;
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 use crate::base::output::{Output, bytes, count, thousands};
 use crate::base::time::format_duration;
 use crate::terminal::args::{BenchGateArgs, Global};
@@ -75,7 +75,8 @@ impl GateEndpoint {
             ))
         })?;
         let path = args.token_file.display();
-        let token = read_file(&args.token_file).and_then(|bytes| Ok(text::decode(&Zeroizing::new(bytes))?));
+        let token =
+            read_file(&args.token_file, CONFIG_BYTES_MAX).and_then(|bytes| Ok(text::decode(&Zeroizing::new(bytes))?));
         let token = token.map_err(|error| Failure::local(format!("--token-file {path}: {error}")))?;
         let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
         Ok(Self { authority: authority.to_string(), path: String::new(), authorization })
