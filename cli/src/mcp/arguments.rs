@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::letter::truncate_argument;
+use super::value_count::{VALUES_MAX, ValueCount};
 use crate::base::exit::{Failure, Result};
 
 /// Maximum time that a tool call may wait for a message or a lock, in seconds.
@@ -176,7 +177,11 @@ pub fn parse_arguments<T: DeserializeOwned + JsonSchema + 'static>(tool: &str, m
 /// Coerces `value` to the type that its schema `property` declares. The error describes the expected value. Some MCP
 /// hosts send every value as a string, or integers with a decimal point, and a model cannot correct that.
 fn coerce_to_schema(value: &Value, property: &Value) -> std::result::Result<Value, String> {
-    let unquoted = || value.as_str().and_then(|text| serde_json::from_str(text).ok()).unwrap_or_else(|| value.clone());
+    let unquoted = || {
+        let is_small = |text: &&str| matches!(serde_json::from_str(text), Ok(ValueCount(..=VALUES_MAX)));
+        let parsed = value.as_str().filter(is_small).and_then(|text| serde_json::from_str(text).ok());
+        parsed.unwrap_or_else(|| value.clone())
+    };
     match (property["type"].as_str(), property["enum"].as_array()) {
         (Some("integer"), _) => {
             let max = property["maximum"].as_f64().unwrap_or_default();

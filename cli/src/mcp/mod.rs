@@ -14,6 +14,7 @@ mod state_arguments;
 mod task_id;
 mod tools;
 mod transport;
+mod value_count;
 
 use std::path::PathBuf;
 use std::sync::Arc;

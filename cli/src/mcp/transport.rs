@@ -9,11 +9,12 @@ use rmcp::transport::Transport;
 use rmcp::transport::async_rw::AsyncRwTransport;
 use rmcp::{ErrorData, RoleServer};
 use serde::Deserialize;
-use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, Stdout};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use unibus_host::input::text;
+
+use super::value_count::{VALUES_MAX, ValueCount};
 
 /// Maximum length of a request line in bytes. No model produces a longer request.
 const LINE_BYTES_MAX: usize = 4 << 20;
@@ -96,11 +97,6 @@ async fn validate_lines(mut accepted: DuplexStream, refused: mpsc::Sender<Server
 }
 
 fn error_response_for_line(line: &[u8]) -> Option<ServerJsonRpcMessage> {
-    #[derive(Deserialize)]
-    struct Request {
-        id: RequestId,
-    }
-
     let error = if line.len() > LINE_BYTES_MAX {
         let limit = LINE_BYTES_MAX >> 20;
         ErrorData::invalid_request(
@@ -108,8 +104,32 @@ fn error_response_for_line(line: &[u8]) -> Option<ServerJsonRpcMessage> {
             None,
         )
     } else {
-        let why = serde_json::from_slice::<Value>(line.trim_ascii_end()).err()?;
-        ErrorData::parse_error(format!("found malformed JSON ({why}), expected one whole message on each line"), None)
+        match serde_json::from_slice(line.trim_ascii_end()) {
+            Ok(ValueCount(..=VALUES_MAX)) => return None,
+            Ok(ValueCount(found)) => ErrorData::invalid_request(
+                format!(
+                    "the request has {found} JSON values, but the limit is {VALUES_MAX}; send large data as a file"
+                ),
+                None,
+            ),
+            Err(why) => ErrorData::parse_error(
+                format!("found malformed JSON ({why}), expected one whole message on each line"),
+                None,
+            ),
+        }
     };
-    Some(ServerJsonRpcMessage::error(error, serde_json::from_slice::<Request>(line).ok().map(|request| request.id)))
+    Some(ServerJsonRpcMessage::error(error, find_request_id(line)))
+}
+
+/// Returns the id of a refused request. The two kinds of id are tried in turn, because [`RequestId`] would first build
+/// whatever value the line has there.
+fn find_request_id(line: &[u8]) -> Option<RequestId> {
+    #[derive(Deserialize)]
+    struct Request<Id> {
+        id: Id,
+    }
+
+    let number = serde_json::from_slice::<Request<i64>>(line).map(|request| RequestId::Number(request.id));
+    let text = |_| serde_json::from_slice::<Request<String>>(line).map(|request| RequestId::String(request.id.into()));
+    number.or_else(text).ok()
 }

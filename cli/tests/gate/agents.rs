@@ -678,6 +678,9 @@ fn a_host_that_errs_is_told_and_served_on() {
     assert_eq!(code(host.say(unknown)), Some(-32_602));
     let long = format!(r#"{{"jsonrpc":"2.0","id":1,"method":"ping","params":{{"x":"{}"}}}}"#, "x".repeat(5 << 20));
     assert_eq!(code(host.say(&long)), Some(-32_600));
+    let many = json!({ "jsonrpc": "2.0", "id": "many", "method": "ping", "params": { "x": vec![0; 10_000] } });
+    let refused = host.say(&many.to_string());
+    assert!(refused["id"] == "many" && refused["error"].to_string().contains("the limit is 10000"), "{refused}");
     for (tool, arguments, words) in [
         ("send", json!({ "to": "miner" }), "text: it is missing"),
         ("send", json!({ "to": "miner", "text": "x" }), "ROOM_NOT_FOUND"),

@@ -32,6 +32,8 @@ use crate::session::During;
 const FILE_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a submitted form, in bytes: the largest file plus 64 KiB for the other fields.
 const FORM_BYTES_MAX: usize = FILE_BYTES_MAX + (64 << 10);
+/// Maximum number of fields in a submitted form. No form of the console has more than a few dozen.
+const FIELDS_MAX: usize = 1_000;
 
 type Actions = Arc<[&'static Action]>;
 
@@ -243,7 +245,12 @@ async fn read_form(request: Request) -> Result<Values> {
             .remedy("store a larger file with: unibusctl blob put SUBJECT FILE")
     };
     let body = to_bytes(request.into_body(), FORM_BYTES_MAX).await.map_err(|_| too_large())?;
+    let too_many =
+        || Failure::usage(format!("the form has more than {FIELDS_MAX} fields")).remedy("load its page again");
     let Some(boundary) = boundary else {
+        if form_urlencoded::parse(&body).nth(FIELDS_MAX).is_some() {
+            return Err(too_many());
+        }
         return Ok(Values { texts: form_urlencoded::parse(&body).into_owned().collect(), ..Values::default() });
     };
 
@@ -251,6 +258,9 @@ async fn read_form(request: Request) -> Result<Values> {
     let mut parts = multer::Multipart::new(stream::iter([Ok::<_, std::io::Error>(body)]), boundary);
     let mut values = Values::default();
     while let Some(part) = parts.next_field().await.map_err(malformed)? {
+        if part.index() >= FIELDS_MAX {
+            return Err(too_many());
+        }
         let name = part.name().unwrap_or_default().to_owned();
         let file_name = part.file_name().map(str::to_owned);
         let content = part.bytes().await.map_err(malformed)?;

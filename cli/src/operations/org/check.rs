@@ -10,7 +10,8 @@ use unibus_machine::LOCAL_ACTOR;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::{
     ACK_WAIT_MS_MAX, ACK_WAIT_MS_MIN, CONSUMERS_PER_USER_MAX, DELIVERIES_MAX, FILTERS_PER_USER_MAX,
-    GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, UNACKED_MAX,
+    GRANTS_PER_PRINCIPAL_MAX, HEADER_NAME_BYTES_MAX, RETRY_MS_MAX, ROOM_MEMBERS_MAX, ROOM_STATE_ENTRIES_MAX,
+    UNACKED_MAX,
 };
 use unibus_proto::principal::Principal;
 use unibus_proto::subject::{Subject, SubjectFilter};
@@ -99,6 +100,8 @@ fn check_start_against_filters(org: &Org, subject: &str, room: &Room) -> CheckRe
 }
 
 fn validate_room(room: &Room) -> CheckResult {
+    check_count("members", entries(&room.members).count(), ROOM_MEMBERS_MAX as usize)?;
+    check_count("schedules", entries(&room.schedules).count(), ROOM_STATE_ENTRIES_MAX as usize)?;
     for (user, _) in entries(&room.members) {
         parse_name::<Handle>(user)?;
     }

@@ -307,8 +307,22 @@ pub fn from_toml<T: DeserializeOwned>(written: &str) -> Result<T, String> {
     toml::from_str(&written).map_err(|error: toml::de::Error| match crate::base::redact::is_credential(&written) {
         // The parser would quote the line.
         true => "found credentials, expected a TOML file such as `unibusctl export` writes".into(),
-        false => text::explain_syntax_error(&error.to_string(), &written, error.span()),
+        false => text::explain_syntax_error(&describe_toml_error(&error, &written), &written, error.span()),
     })
+}
+
+/// Formats an error of the parser. It quotes the faulty line only if that is short, because one line may be the whole
+/// file.
+fn describe_toml_error(error: &toml::de::Error, written: &str) -> String {
+    const ERROR_CHARS_MAX: usize = 1_000;
+
+    let with_line = error.to_string();
+    if with_line.len() <= ERROR_CHARS_MAX {
+        return with_line;
+    }
+    let start = error.span().map_or(0, |span| span.start);
+    let line = 1 + written.bytes().take(start).filter(|&byte| byte == b'\n').count();
+    format!("TOML parse error at line {line}: {:.ERROR_CHARS_MAX$}", error.message())
 }
 
 impl Org {

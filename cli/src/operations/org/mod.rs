@@ -15,6 +15,7 @@ mod read;
 mod rehearsal;
 mod root;
 mod schedules;
+mod size;
 
 use std::io;
 
@@ -33,6 +34,9 @@ use plan::Plan;
 use rehearsal::DryRun;
 
 pub use plan::Removal;
+
+/// The remedy for a file that exceeds a limit.
+const SPLIT_REMEDY: &str = "split the file, and apply each part without --remove";
 
 /// The options of `export`, which add parts that are omitted by default.
 #[derive(Clone, Copy, Default)]
@@ -99,6 +103,8 @@ impl OrgFile {
             ))
             .remedy("check the command that wrote it; `unibusctl export` prints an example"));
         }
+        size::check_complexity(&text)
+            .map_err(|why| Failure::local(format!("{name}: {why}; nothing was changed")).remedy(SPLIT_REMEDY))?;
         let invalid = |why: String| {
             Failure::usage(format!("{name}: {why}; nothing was changed"))
                 .remedy("`unibusctl export` prints an example of the file format")
@@ -117,7 +123,8 @@ impl OrgFile {
 
 /// The failure for a file that cannot be read as text.
 pub fn unreadable(name: &str, error: io::Error) -> Failure {
-    Failure::local(format!("read {name}: {error}; nothing was changed"))
+    let failure = Failure::local(format!("read {name}: {error}; nothing was changed"));
+    if error.kind() == io::ErrorKind::FileTooLarge { failure.remedy(SPLIT_REMEDY) } else { failure }
 }
 
 /// The input of `apply`, which updates the cluster to match an organisation file.
