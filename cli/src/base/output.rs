@@ -20,6 +20,8 @@ static HAS_LEFT_WORK: AtomicBool = AtomicBool::new(false);
 const WRAP_WIDTHS: [u16; 2] = [24, 12];
 /// Number of spaces that surround the text of a table cell, on both sides together.
 const CELL_PADDING: u16 = 2;
+/// Number of rows of a long list that are laid out together. A row takes about 2 KiB while it is laid out.
+const ROWS_PER_TABLE: usize = 10_000;
 
 /// A table column: its heading, and its priority for being hidden. If the terminal is too narrow, the column with the
 /// highest value is hidden first. A column with the value 0 is always shown.
@@ -72,6 +74,26 @@ impl Output {
         self.line(&with_schema(thing, value).to_string())
     }
 
+    /// Like [`object`](Self::object), with the further member `name`, which lists `items`. Only one item at a time is
+    /// held as a JSON value, which takes many times the memory of its text.
+    pub fn object_with_list(
+        &self,
+        thing: &str,
+        value: Value,
+        name: &str,
+        items: impl Iterator<Item = Value>,
+    ) -> Result<()> {
+        let object = with_schema(thing, value).to_string();
+        let mut stdout = io::BufWriter::new(io::stdout().lock());
+        write!(stdout, "{{{}:[", Value::from(name))?;
+        for (index, item) in items.enumerate() {
+            write!(stdout, "{}{item}", if index == 0 { "" } else { "," })?;
+        }
+        // The object has at least its schema, which continues the line after the list.
+        writeln!(stdout, "],{}", &object[1..])?;
+        Ok(stdout.flush()?)
+    }
+
     /// Prints one line: the JSON object that `value` returns if `--json` was given, and otherwise what `text` returns.
     pub fn json_or_text(
         &self,
@@ -116,6 +138,15 @@ impl Output {
         self.line(&text)?;
         left_out.iter().for_each(|note| self.hint(note));
         Ok(())
+    }
+
+    /// Like [`table`](Self::table), with one row for each of `items`. On a terminal, a list of more than
+    /// [`ROWS_PER_TABLE`] items becomes several tables.
+    pub fn table_of<T>(&self, head: &[Column<'_>], items: &[T], row: impl Fn(&T) -> Vec<String>) -> Result<()> {
+        if items.is_empty() {
+            return self.table(head, &[]);
+        }
+        items.chunks(ROWS_PER_TABLE).try_for_each(|part| self.table(head, &part.iter().map(&row).collect::<Vec<_>>()))
     }
 
     /// Prints a message on standard error, also under `--json`. Write errors are ignored.

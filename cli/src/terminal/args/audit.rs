@@ -1,6 +1,7 @@
 //! Arguments and help pages of `audit`.
 
 use clap::Subcommand;
+use unibus_proto::limits::AUDIT_ENTRIES_MAX;
 
 /// Subcommands of `unibusctl audit`.
 #[derive(Debug, Subcommand)]
@@ -14,8 +15,8 @@ pub enum AuditCommand {
         after_help = "Next: unibusctl audit verify"
     )]
     Tail {
-        /// Number of entries to show
-        #[arg(long, short = 'n', default_value_t = 20, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        /// Number of entries to show. The log keeps the newest 100,000
+        #[arg(long, short = 'n', default_value_t = 20, value_name = "ENTRIES", value_parser = clap::value_parser!(u32).range(1..=AUDIT_ENTRIES_MAX as i64))]
         count: u32,
         /// Keep printing new entries until Ctrl-C. With --json, each batch of entries is one line
         #[arg(long, short = 'f')]

@@ -49,8 +49,15 @@ pub async fn run(command: &AuditCommand, global: &Global, out: Output) -> Result
 /// Prints the newest `count` entries of the audit log. Returns the last one, or `None` if there were none.
 async fn print_newest_entries(client: &Client, count: u32, out: Output) -> Result<Option<AuditEntry>> {
     let head = client.audit(u64::MAX, 1).await.during("read the audit log")?.head_sequence;
-    let from = (head + 1).saturating_sub(u64::from(count));
-    let entries = client.audit(from, count).await.during("read the audit log")?.entries;
+    let mut from = (head + 1).saturating_sub(u64::from(count));
+    let mut entries = Vec::new();
+    while from <= head {
+        let page_size = (head + 1 - from).min(u64::from(PAGE_MAX)) as u32;
+        let page = client.audit(from, page_size).await.during("read the audit log")?.entries;
+        let Some(last) = page.last().filter(|last| last.sequence >= from) else { break };
+        from = last.sequence + 1;
+        entries.extend(page);
+    }
     print_entries(&entries, out)?;
     Ok(entries.last().cloned())
 }
@@ -81,14 +88,13 @@ async fn follow_audit_log(client: &Client, count: u32, out: Output) -> Result<()
 
 fn print_entries(entries: &[AuditEntry], out: Output) -> Result<()> {
     if out.json {
-        return out.object("audit", json!({ "entries": entries.iter().map(entry_json).collect::<Vec<_>>() }));
+        return out.object_with_list("audit", json!({}), "entries", entries.iter().map(entry_json));
     }
     let row = |entry: &AuditEntry| {
         let AuditEntry { sequence, time_ms, actor, verb, object, result, origin, .. } = entry.clone();
         vec![sequence.to_string(), rfc3339(time_ms), actor, verb, object, result, origin]
     };
-    let rows: Vec<_> = entries.iter().map(row).collect();
-    out.table(&COLUMNS, &rows)
+    out.table_of(&COLUMNS, entries, row)
 }
 
 fn entry_json(entry: &AuditEntry) -> Value {

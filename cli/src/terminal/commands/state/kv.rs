@@ -144,9 +144,9 @@ async fn list_keys(subject: &Subject, prefix: &str, with_values: bool, global: &
     let client = Session::open(global, out)?.client;
     let snapshot = state::list(StateSource::Direct(&client, subject), StateKind::Key, prefix).await?;
     if out.json {
-        let keys: Vec<_> =
-            snapshot.entries.iter().map(if with_values { entry_json_with_value } else { entry_json }).collect();
-        out.object("key_list", json!({ "subject": subject.as_str(), "revision": snapshot.revision, "keys": keys }))?;
+        let keys = snapshot.entries.iter().map(if with_values { entry_json_with_value } else { entry_json });
+        let list = json!({ "subject": subject.as_str(), "revision": snapshot.revision });
+        out.object_with_list("key_list", list, "keys", keys)?;
     } else {
         let mut head = vec![("key", 0), ("revision", 1), ("user", 3), ("expires", 2)];
         head.extend(with_values.then_some(("value", 0)));
@@ -160,7 +160,7 @@ async fn list_keys(subject: &Subject, prefix: &str, with_values: bool, global: &
             row.extend(with_values.then(|| value_text(entry, out)));
             row
         };
-        out.table(&head, &snapshot.entries.iter().map(row).collect::<Vec<_>>())?;
+        out.table_of(&head, &snapshot.entries, row)?;
     }
     require_readable(snapshot.entries.iter().filter(|_| with_values).filter_map(|entry| entry.value().err()))
 }

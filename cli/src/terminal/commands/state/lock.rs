@@ -42,9 +42,8 @@ async fn list_locks(subject: &Subject, prefix: &str, global: &Global, out: Outpu
     let held = state::list(StateSource::Direct(&client, subject), StateKind::Lock, prefix).await;
     let held = held.map_err(|refused| locks::with_room_remedy(refused.into(), subject))?;
     if out.json {
-        let locks: Vec<_> = held.entries.iter().map(entry_json_with_value).collect();
-        return out
-            .object("lock_list", json!({ "subject": subject.as_str(), "revision": held.revision, "locks": locks }));
+        let list = json!({ "subject": subject.as_str(), "revision": held.revision });
+        return out.object_with_list("lock_list", list, "locks", held.entries.iter().map(entry_json_with_value));
     }
     let row = |lock: &Entry| {
         let token = lock.revision.to_string();
@@ -59,7 +58,7 @@ async fn list_locks(subject: &Subject, prefix: &str, global: &Global, out: Outpu
         ]
     };
     let head = [("lock", 0), ("token", 1), ("user", 0), ("since", 2), ("expires", 3), ("value", 0)];
-    out.table(&head, &held.entries.iter().map(row).collect::<Vec<_>>())
+    out.table_of(&head, &held.entries, row)
 }
 
 async fn break_lock(place: &LockPlace, if_revision: Option<u64>, global: &Global, out: Output) -> Result<()> {

@@ -85,12 +85,12 @@ async fn list_schedules(
     let client = Session::open(global, out)?.client;
     let found = state::list(StateSource::Direct(&client, subject), StateKind::Schedule, prefix).await?;
     if out.json {
-        let schedules: Vec<_> = found.entries.iter().map(|entry| schedule_json(entry, with_bodies)).collect();
-        out.object("schedule_list", json!({ "subject": subject.as_str(), "schedules": schedules }))?;
+        let schedules = found.entries.iter().map(|entry| schedule_json(entry, with_bodies));
+        out.object_with_list("schedule_list", json!({ "subject": subject.as_str() }), "schedules", schedules)?;
     } else {
         let mut head = vec![("schedule", 0), ("times", 0), ("next", 1), ("published", 3), ("user", 2), ("state", 0)];
         head.extend(with_bodies.then_some(("body", 0)));
-        out.table(&head, &found.entries.iter().map(|entry| schedule_row(entry, with_bodies, out)).collect::<Vec<_>>())?;
+        out.table_of(&head, &found.entries, |entry| schedule_row(entry, with_bodies, out))?;
     }
     if found.entries.iter().any(|entry| entry.suspended().is_some()) {
         out.hint(format!("to resume a suspended schedule, run: unibusctl schedule resume {subject} NAME"));
