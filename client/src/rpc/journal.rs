@@ -5,13 +5,14 @@ use std::sync::atomic::Ordering;
 use prost::Message as _;
 use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
+use unibus_proto::code::Retry;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::journal_gift::Gift;
 use unibus_proto::v1::{self, AccessRecord, DeviceKind, DeviceList, RoomRole, RosterEntry, RosterEvent, RosterOp};
 
 use super::signing::RosterChain;
-use crate::journal::replay::{RestoredRoom, by_room};
+use crate::journal::replay::{KeptEvent, RestoredRoom, by_room};
 use crate::journal::{RETENTION_MS, Saving};
 use crate::transport::nodes::Target;
 use crate::transport::unary::unary;
@@ -19,9 +20,10 @@ use crate::{Client, Error, ErrorCode};
 
 unary!(read read_sealed_access, "AccessService/ReadAccess", v1::ReadAccessRequest, v1::ReadAccessResponse);
 
-/// Is held while a client repeats what a restore has lost, so that its handles do not do so side by side.
+/// Is held while a client repeats what a restore has lost, so that its handles do not do so side by side. The value
+/// is true if the last attempt has failed, so that a series of failures raises one warning.
 #[derive(Default)]
-pub(crate) struct Repeating(pub tokio::sync::Mutex<()>);
+struct Repeating(tokio::sync::Mutex<bool>);
 
 #[compiled_once]
 impl Client {
@@ -169,43 +171,82 @@ impl Client {
         !journal.is_settled(&place, &self.identity().handle, history)
     }
 
-    /// Repeats the removals and demotions of members, and the ends of devices, that this user has signed on this machine
-    /// and a restore has lost. Each one raises a warning. It does so once for each restore, and otherwise makes no call.
+    /// Repeats the losses in the access log, the removals and demotions of members, and the ends of devices, that this
+    /// user has signed on this machine and a restore has lost. Each one raises a warning. Once each holds again or is
+    /// finally refused, later calls do nothing until the next restore. After an error, which raises a warning too, the
+    /// next call tries again.
     #[doc(hidden)]
     pub async fn repeat_own_losses(&self) -> Result<(), Error> {
         if !self.may_have_lost_changes() {
             return Ok(());
         }
         let repeating = self.core.shared::<Repeating>();
-        let _alone = repeating.0.lock().await;
+        let mut has_failed = repeating.0.lock().await;
         // Another handle was faster.
         if !self.may_have_lost_changes() {
             return Ok(());
         }
 
+        let repeated = Box::pin(self.repeat_journaled_losses()).await;
+        if let Err(error) = &repeated
+            && !*has_failed
+        {
+            self.warn_of_unrepeated_losses(error);
+        }
+        *has_failed = repeated.is_err();
+        repeated
+    }
+
+    /// Warns that an attempt to repeat lost changes has failed with `error`, and that it was not the last one.
+    pub(super) fn warn_of_unrepeated_losses(&self, error: &Error) {
+        self.core.warn(WarningCode::HistoryCut.with(format!(
+            "a restore of the cluster may have lost removals or revocations that this device had made, and the device \
+             could not repeat them yet: {}\nit tries again while a program uses it, and with each later command",
+            error.message
+        )));
+    }
+
+    /// Makes one attempt at each of this user's losses in the journal, and marks them as settled if none is left.
+    async fn repeat_journaled_losses(&self) -> Result<(), Error> {
         let (journal, place) = self.core.journal();
         let history = self.core.history.load(Ordering::Relaxed);
         let mut changes = journal.changes(&place)?;
-        self.repeat_device_ends(&changes.devices).await?;
+
+        // In an outage, each further step would wait as long. Any other failure must not hold them up.
+        let mut outcome = Box::pin(self.repeat_abandoned_losses()).await;
+        if !outcome.as_ref().is_err_and(Error::is_transient) {
+            outcome = Box::pin(self.repeat_device_ends(&changes.devices)).await.and(outcome);
+        }
         changes.events.retain(|event| event.is_own);
         for (room, mut events) in by_room(changes.events) {
+            if outcome.as_ref().is_err_and(Error::is_transient) {
+                break;
+            }
             events
                 .retain(|it| it.event.actor_user == self.identity().handle.as_str() && it.event.op() != RosterOp::Add);
-            if events.is_empty() {
-                continue;
-            }
-            let restored = match self.restored_room(room).await {
-                Err(error) if error.is_transient() => return Err(error),
-                // The room is gone, or this user is no member.
-                restored => restored.unwrap_or_default(),
-            };
-            for (member, role, by) in restored.losses(&events) {
-                let user = &by.event.subject_user;
-                let (what, command) = describe_loss(&restored.subject, user, role);
-                self.report_repeat(&what, &command, self.repeat_loss(room, &by.event, member.membership, role).await)?;
+            if !events.is_empty() {
+                outcome = Box::pin(self.repeat_room_losses(room, &events)).await.and(outcome);
             }
         }
+        outcome?;
         journal.settle(&place, Some(&self.identity().handle), history);
+        Ok(())
+    }
+
+    /// Repeats those of this user's `events` in a room that had taken a right away, and that the restored roster lacks.
+    async fn repeat_room_losses(&self, room: RoomId, events: &[KeptEvent]) -> Result<(), Error> {
+        let restored = match self.restored_room(room).await {
+            // The room is gone, or this user is no member.
+            Err(Error { code: ErrorCode::RoomNotFound | ErrorCode::RoomClosed | ErrorCode::Forbidden, .. }) => {
+                return Ok(());
+            }
+            restored => restored?,
+        };
+        for (member, role, by) in restored.losses(events) {
+            let user = &by.event.subject_user;
+            let (what, command) = describe_loss(&restored.subject, user, role);
+            self.report_repeat(&what, &command, self.repeat_loss(room, &by.event, member.membership, role).await)?;
+        }
         Ok(())
     }
 
@@ -269,7 +310,7 @@ impl Client {
         let message = match repeated {
             Ok(false) => return Ok(()),
             Ok(true) => format!("{lost}, so the device has repeated it"),
-            Err(error) if error.is_transient() && error.code != ErrorCode::SequenceMismatch => return Err(error),
+            Err(error) if error.code.retry() != Retry::Never => return Err(error),
             Err(error) => format!("{lost}, which cannot repeat it: {}\nan admin should run: {command}", error.message),
         };
         self.core.warn(WarningCode::HistoryCut.with(message));

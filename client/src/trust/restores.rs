@@ -1,6 +1,10 @@
 //! A device's part in restores of the cluster: it keeps the losses of access that it verifies in the journal, repeats its
 //! own once a restore has lost them, and says where a room was cut.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use unibus_host::warning::WarningCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::{Journal, JournalDevices, JournalEvent, RosterEntry, RosterEvent};
@@ -8,7 +12,11 @@ use unibus_trust::{Roster, VerifiedDevices};
 
 use super::verifier::Verifier;
 use crate::journal::RETENTION_MS;
-use crate::rpc::journal::Repeating;
+
+/// The pause after the first failed attempt to repeat lost changes. It is short, because the removed member has access.
+const REPEAT_PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The pause doubles up to this limit, so that a lasting fault costs the nodes little.
+const REPEAT_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 impl Verifier {
     /// Records the recent ones of a verified roster's removals and demotions, each with its membership.
@@ -38,14 +46,33 @@ impl Verifier {
         })
     }
 
-    /// [Repeats this user's own losses](crate::Client::repeat_own_losses) in the background, if that is due.
+    /// [Repeats this user's own losses](crate::Client::repeat_own_losses) in the background, if that is due. The task tries
+    /// until each loss holds again or is finally refused, or until the program has dropped this verifier and its clones.
     pub(crate) fn spawn_repeat_of_own_losses(&self) {
-        if !self.client.may_have_lost_changes() || self.client.core.shared::<Repeating>().0.try_lock().is_err() {
+        if !self.client.may_have_lost_changes() || self.shared.is_repeating_losses.swap(true, Ordering::Relaxed) {
             return;
         }
-        let client = self.pinning_client();
-        // After an outage, the next roster that the device reads starts another attempt.
-        self.client.core.platform.spawn(Box::pin(async move { drop(client.repeat_own_losses().await) }));
+        self.client.core.platform.spawn(Box::pin(Self::keep_repeating_own_losses(self.clone())));
+    }
+
+    async fn keep_repeating_own_losses(mut verifier: Self) {
+        let mut pause = REPEAT_PAUSE_MIN;
+        loop {
+            let repeated = verifier.pinning_client().repeat_own_losses().await;
+            if repeated.is_ok() {
+                verifier.shared.is_repeating_losses.store(false, Ordering::Relaxed);
+                return;
+            }
+
+            // The task must not keep a dropped bus alive.
+            let client = verifier.client.clone();
+            let weak = Arc::downgrade(&verifier.shared);
+            drop(verifier);
+            client.core.platform.sleep(pause).await;
+            let Some(shared) = weak.upgrade() else { return };
+            verifier = Self { client, shared };
+            pause = REPEAT_PAUSE_MAX.min(pause * 2);
+        }
     }
 
     /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost sequence. `history` is the

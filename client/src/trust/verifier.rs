@@ -1,7 +1,7 @@
 //! The type [`Verifier`], which holds a device's key store and trust file, and the order of the checks of a room.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use serde::Serialize;
@@ -55,6 +55,8 @@ pub(super) struct SharedByClones {
     /// changes with each restore of the cluster from a backup.
     pub(super) history: AtomicU64,
     pub(super) roster_save_count: AtomicU64,
+    /// True while a background task repeats the losses of access that a restore has undone.
+    pub(super) is_repeating_losses: AtomicBool,
 }
 
 impl Verifier {
@@ -74,6 +76,7 @@ impl Verifier {
             certified_guest_cache: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
             roster_save_count: AtomicU64::new(0),
+            is_repeating_losses: AtomicBool::new(false),
         };
         Self { client, shared: Arc::new(shared) }
     }

@@ -9,13 +9,14 @@ use futures::future::BoxFuture;
 use prost::Message as _;
 use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
+use unibus_proto::code::Retry;
 use unibus_proto::ended::KeyId;
 use unibus_proto::id::{DeviceId, Handle};
 use unibus_proto::limits::ACCESS_PAGE_BYTES;
 use unibus_proto::row::LoggedUser;
 use unibus_proto::v1::access_change::Change;
 use unibus_proto::v1::{self, AccessChange, AccessRecord};
-use unibus_trust::access::{AccessLog, Head, Loss, Sealer, kept_room, seal, split_changes};
+use unibus_trust::access::{AccessLog, Head, Loss, Memory, Sealer, Seals, kept_room, seal, split_changes};
 
 use crate::rpc::paging::list_all;
 use crate::transport::nodes::Target;
@@ -258,24 +259,62 @@ impl Client {
         self.core.warn(WarningCode::HistoryCut.with(message));
     }
 
-    /// Signs those of this user's `losses` again that the log still lacks. It does not wait for the client's other
-    /// changes, because one of them may be its caller.
-    pub(super) fn repeat_losses<'a>(&'a self, losses: &'a [Loss]) -> BoxFuture<'a, ()> {
+    /// Repeats this user's losses in those branches of the journal that the nodes have lost. The attempt that a device makes
+    /// when it leaves its branch may have failed. Makes no call unless the journal has an entry of this user.
+    pub(in crate::rpc) async fn repeat_abandoned_losses(&self) -> Result<(), Error> {
+        let (journal, place) = self.core.journal();
+        let saved = journal.log(&place)?;
+        let mut branches = saved.abandoned;
+        branches.push(saved.records);
+        branches.retain(|records| {
+            let mut entries = records.iter().filter_map(|record| v1::AccessEntry::decode(&record.entry[..]).ok());
+            entries.any(|entry| entry.signer == self.identity().handle.as_str())
+        });
+        if branches.is_empty() {
+            return Ok(());
+        }
+
+        let log = self.access_log().await?;
+        let mut losses: Vec<Loss> = Vec::new();
+        for records in branches {
+            let mut branch = AccessLog::new(self.cluster_id(), None, Memory::default());
+            // A damaged branch proves nothing.
+            if branch.take(records, Seals::Brief).is_err() {
+                continue;
+            }
+            // Only the log's entries show whether the removal of a grant has been repeated.
+            let repeated = log.losses(&branch);
+            for loss in branch.losses(&log) {
+                let is_known = repeated.iter().chain(&losses).any(|it| it.user == loss.user && it.kind == loss.kind);
+                if !is_known && loss.signer.key == self.own_key_id() {
+                    losses.push(loss);
+                }
+            }
+        }
+        self.repeat_losses(&losses).await
+    }
+
+    /// Signs those of this user's `losses` again that the log still lacks, and warns of the outcome. It fails instead if
+    /// [`repeat_own_losses`](Self::repeat_own_losses) will try again. It does not wait for the client's other changes,
+    /// because one of them may be its caller.
+    pub(super) fn repeat_losses<'a>(&'a self, losses: &'a [Loss]) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let is_lacking = |loss: &&Loss| self.known_access().verified.lock().log.iter().any(|log| log.lacks(loss));
             let names: Vec<String> = losses.iter().filter(is_lacking).map(ToString::to_string).collect();
             if names.is_empty() {
-                return;
+                return Ok(());
             }
             let plan = |log: Arc<AccessLog>| -> BoxFuture<'_, _> {
                 Box::pin(async move { Ok(Plan::Changes(log.repeat(losses))) })
             };
             let outcome = match self.plan_and_append("repeat them", &plan).await {
                 Ok(_) => "this device has repeated them".into(),
+                Err(error) if error.code.retry() != Retry::Never && self.may_have_lost_changes() => return Err(error),
                 Err(error) => format!("an admin must make them again ({})", error.message),
             };
             let message = format!("the cluster had lost these changes of yours: {}; {outcome}", names.join(", "));
             self.core.warn(WarningCode::HistoryCut.with(message));
+            Ok(())
         })
     }
 

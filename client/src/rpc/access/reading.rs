@@ -216,7 +216,7 @@ impl Client {
 
             if let Some((log, losses)) = self.leave_branch(root, &own, pin.clone(), leaving).await? {
                 drop(turn);
-                self.repeat_losses(&losses).await;
+                self.repeat_losses(&losses).await.unwrap_or_else(|error| self.warn_of_unrepeated_losses(&error));
                 return Ok((self.loaded_log().unwrap_or(log), true));
             }
             if is_same_branch && has_pin {
