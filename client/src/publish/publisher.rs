@@ -170,7 +170,8 @@ impl PublisherBuilder {
         let (commands, inbox) = inbox();
         let (platform, has_caller_chosen_id) = (core.platform.clone(), self.producer_id.is_some());
         let (mut first_number, mut refused) = (1, 0);
-        let mut point = ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0 };
+        let mut point =
+            ResumePoint { producer: producer_id, opened_ms: core.cluster_ms(), before: 0, history: room.history };
         let shared = Arc::new(Mutex::new(point));
         let no_space_error = Arc::new(Mutex::new(None));
         let losses = Arc::new(AtomicU64::new(0));

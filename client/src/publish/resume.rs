@@ -30,6 +30,8 @@ pub struct ResumePoint {
     pub(super) opened_ms: u64,
     /// Number of messages that were answered under the producer ids that the publisher used before its current one.
     pub(super) before: u64,
+    /// The cluster's history when the run began. A restore since then may have lost any of the `before` messages.
+    pub(super) history: u64,
 }
 
 impl ResumePoint {
@@ -63,7 +65,11 @@ impl ResumePoint {
 
 impl fmt::Display for ResumePoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:x}-{:x}", self.producer, self.opened_ms, self.before)
+        write!(f, "{}-{:x}-{:x}", self.producer, self.opened_ms, self.before)?;
+        if self.history > 0 {
+            write!(f, "-{:x}", self.history)?;
+        }
+        Ok(())
     }
 }
 
@@ -76,7 +82,8 @@ impl FromStr for ResumePoint {
             let producer = words.next()?.parse().ok()?;
             let mut number = || u64::from_str_radix(words.next()?, 16).ok();
             let (opened_ms, before) = (number()?, number()?);
-            words.next().is_none().then_some(Self { producer, opened_ms, before })
+            let history = u64::from_str_radix(words.next().unwrap_or("0"), 16).ok()?;
+            words.next().is_none().then_some(Self { producer, opened_ms, before, history })
         };
         parse().ok_or_else(|| {
             format!(
@@ -155,7 +162,7 @@ impl Core {
     }
 
     /// Returns the producer's sequence number with which a resumed publisher continues. Fails if the nodes may have
-    /// forgotten how far the producer got.
+    /// forgotten how far the producer got, or if a restore may have lost messages that they cannot count.
     pub(super) async fn first_number(&self, room: &v1::Room, point: &ResumePoint) -> Result<u64, Error> {
         let next = self.query_next_number(room, point.producer, Duration::ZERO).await?;
         if next == 1 && self.cluster_ms() >= point.opened_ms.saturating_add(PRODUCER_LIFETIME.as_millis() as u64) {
@@ -167,11 +174,11 @@ impl Core {
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));
         }
-        // A restored backup that has this producer also has the run's previous ones. Without it, they may be lost too.
-        if next == 1 && point.before > 0 && room.history > point.opened_ms {
+        // The nodes count only the messages of the last producer, which may have been opened after the restore.
+        if point.before > 0 && room.history != point.history {
             let message = format!(
-                "publish to {}: the interrupted publish cannot be resumed, because the cluster was restored since, and may \
-                 have lost any of its first {} messages. Check the room before you publish them again",
+                "publish to {}: the interrupted publish cannot be resumed, because the cluster was restored since it \
+                 began, and may have lost any of its first {} messages. Check the room before you publish them again",
                 room.subject, point.before
             );
             return Err(Error::new(ErrorCode::UnknownProducer, message));
@@ -186,10 +193,13 @@ mod tests {
 
     #[test]
     fn a_resume_point_is_a_word_that_parses_back() {
-        let point = ResumePoint { producer: ProducerId([0xab; 8]), opened_ms: 1_797_000_000_000, before: 17 };
-        assert_eq!(point.to_string().parse(), Ok(point));
-        assert!(!point.to_string().starts_with('-') && !point.to_string().contains(char::is_whitespace));
-        for wrong in ["", "ab", "abababababababab-1", "abababababababab-1-2-3", "x-1-2"] {
+        for history in [0, 1_796_000_000_000] {
+            let point =
+                ResumePoint { producer: ProducerId([0xab; 8]), opened_ms: 1_797_000_000_000, before: 17, history };
+            assert_eq!(point.to_string().parse(), Ok(point));
+            assert!(!point.to_string().starts_with('-') && !point.to_string().contains(char::is_whitespace));
+        }
+        for wrong in ["", "ab", "abababababababab-1", "abababababababab-1-2-", "abababababababab-1-2-3-4", "x-1-2"] {
             assert!(wrong.parse::<ResumePoint>().is_err(), "{wrong}");
         }
     }

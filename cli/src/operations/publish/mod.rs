@@ -16,12 +16,14 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinError, JoinHandle};
 use unibus_client::internal::{self, CheckedFuture};
-use unibus_client::{EarlierMessages, Message, MessageId, PublisherBuilder, RoomPublisher};
+use unibus_client::{Client, EarlierMessages, Message, MessageId, PublisherBuilder, RoomPublisher};
 use unibus_proto::code::{ErrorCode, Outcome};
+use unibus_proto::id::ProducerId;
 use unibus_proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME, PRODUCER_WINDOW};
 use unibus_proto::subject::Subject;
 
 use self::repeat::ReplayProgress;
+use self::report::restored_error;
 pub use self::report::{Report, Tally};
 use self::resume::IdProgress;
 pub use self::resume::Resume;
@@ -36,6 +38,8 @@ use crate::session::{During, publisher};
 /// Timeout for telling the nodes that they can forget the deduplication state (the producer) of a finished `pub`
 /// command. It is short, because after a failure they only keep that state for a day.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum length of `--id` with `--lines`. It leaves space in a message id for any line number.
+const LINES_ID_BYTES_MAX: usize = 1_000;
 
 /// The options of one run of `unibusctl pub`.
 #[derive(Clone)]
@@ -83,10 +87,24 @@ impl PublishOptions {
         if self.keeps_first { id.keep_first() } else { id }
     }
 
+    /// Fails if the id of a later line could be too long, so that no run ends halfway for that reason.
+    fn check_id(&self) -> Result<()> {
+        let found = self.id.as_ref().map_or(0, String::len);
+        if !self.lines || found <= LINES_ID_BYTES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "publish to {}: found an --id of {found} bytes, expected at most {LINES_ID_BYTES_MAX} with --lines, which \
+             appends the line number",
+            self.subject
+        );
+        Err(Failure::usage(message).remedy("use a shorter id, such as a hash of this one"))
+    }
+
     /// Returns how far the resumed run has come, if it had `--id`.
     pub fn resumed_ids(&self) -> Option<IdProgress> {
         match self.resume? {
-            Resume::Ids(progress) => Some(progress),
+            Resume::Ids { progress, .. } => Some(progress),
             Resume::Producer(_) => None,
         }
     }
@@ -99,6 +117,22 @@ impl PublishOptions {
         let had = if self.id.is_some() { "no" } else { "an" };
         let message = format!("publish to {}: the --resume value is that of a run with {had} --id", self.subject);
         Err(Failure::usage(message).remedy("run the command that the failed run has printed"))
+    }
+
+    /// Fails if this run would skip lines on the word of a run with `--id` that began in another history than the
+    /// cluster's `current` one. A producer needs no such check, because the nodes count its messages.
+    fn check_resumed_history(&self, current: u64, again: CommandLine) -> Result<()> {
+        match self.resume {
+            Some(Resume::Ids { progress, history }) if self.lines && progress.line > 1 && history != current => {
+                let found = format!(
+                    "publish to {}: the cluster was restored since the failed run began, and may have lost any line \
+                     before line {}; nothing was stored",
+                    self.subject, progress.line
+                );
+                Err(restored_error(found, self, again))
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -151,7 +185,10 @@ fn configure_producer(publisher: PublisherBuilder, input: &PublishOptions) -> Pu
 pub struct PublishRun {
     pub publisher: RoomPublisher,
     pub tally: Arc<Mutex<Tally>>,
+    client: Client,
     input: PublishOptions,
+    /// The producer with which the publisher has opened.
+    first_producer: ProducerId,
     earlier: Box<EarlierMessages>,
     /// Number of messages of the input that were compared with those of an earlier run.
     compared: u64,
@@ -187,6 +224,8 @@ pub enum InputEnd {
     Uncompared(Failure),
     /// The room has forgotten ids that the resumed run may have used.
     IdsForgotten,
+    /// All input was read, but a restore of the cluster during the run may have lost acknowledged lines.
+    Restored,
     /// The input is invalid.
     Bad(Failure),
 }
@@ -198,8 +237,10 @@ impl PublishRun {
         input: &PublishOptions,
         progress: impl FnMut(&Tally) + Send + 'static,
     ) -> Result<Self> {
+        input.check_id()?;
         input.check_resume()?;
         let publisher = publisher(&cx.client, &input.subject, |publisher| configure_producer(publisher, input)).await?;
+        input.check_resumed_history(publisher.room().history, cx.again())?;
         let earlier = Box::new(publisher.earlier_messages().await.during(format!("publish to {}", input.subject))?);
 
         // The capacity is the publisher's window, so that the SDK bounds the memory of this program.
@@ -211,8 +252,10 @@ impl PublishRun {
         let tally = Arc::new(Mutex::new(tally));
         let collector = tokio::spawn(collect_acknowledgements(receiver, tally.clone(), progress));
         Ok(Self {
+            first_producer: publisher.resume_point().producer(),
             publisher,
             tally,
+            client: cx.client.clone(),
             input: input.clone(),
             earlier,
             compared: 0,
@@ -348,17 +391,41 @@ impl PublishRun {
 
     /// Waits for the results of all sent messages, or for Ctrl-C, and returns the run's report.
     pub async fn finish(self, ended: InputEnd) -> Report {
-        let Self { publisher, receipts, mut collector, tally, started, input, earlier, first_line, .. } = self;
+        let Self {
+            publisher,
+            receipts,
+            collector,
+            tally,
+            started,
+            input,
+            earlier,
+            first_line,
+            client,
+            first_producer,
+            ..
+        } = self;
         drop(receipts);
+        let history = publisher.room().history;
+        let answered = async {
+            let failure = flatten_collector_result(collector.await);
+            // The nodes refuse a producer of which they have lost some messages. A new producer shows them no such gap.
+            let may_hide_gap = publisher.resume_point().producer() != first_producer || input.resumed_ids().is_some();
+            match ended {
+                InputEnd::Input if failure.is_none() && input.lines && may_hide_gap => {
+                    (None, check_no_restore(&client, history).await)
+                }
+                ended => (failure, ended),
+            }
+        };
         let (failure, ended) = tokio::select! {
-            joined = &mut collector => (flatten_collector_result(joined), ended),
+            answered = Box::pin(answered) => answered,
             () = interrupted() => (None, InputEnd::Interrupted),
         };
         let tally = tally.lock().clone();
         let point = publisher.resume_point();
         let is_continued = input.producer.is_some() && earlier.count() > 0;
         let resume = match input.id {
-            Some(_) => tally.resume_ids(&input, first_line, point.opened_ms()),
+            Some(_) => tally.resume_ids(&input, first_line, point.opened_ms(), history),
             None => Some(Resume::Producer(if is_continued { point.of_earlier_run() } else { point })),
         };
         let is_ephemeral = publisher.room().policy.is_some_and(|policy| !policy.persist);
@@ -372,6 +439,15 @@ impl PublishRun {
             let _ = tokio::time::timeout(RELEASE_TIMEOUT, publisher.release_unconfirmed()).await;
         }
         report
+    }
+}
+
+/// Returns the end of a run that began in `history`, and whose whole input was acknowledged.
+async fn check_no_restore(client: &Client, history: u64) -> InputEnd {
+    match client.last_restore_ms().await {
+        Ok(Some(current)) if current != history => InputEnd::Restored,
+        Ok(_) => InputEnd::Input,
+        Err(error) => InputEnd::Bad(error.into()),
     }
 }
 

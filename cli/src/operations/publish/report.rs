@@ -107,11 +107,17 @@ impl Tally {
     }
 
     /// Returns the point at which a later command continues this run with `--id`, or `None` if it must repeat it. The
-    /// run has sent the lines from `first_line` on, after the nodes' time `opened_ms`.
-    pub(super) fn resume_ids(&self, input: &PublishOptions, first_line: Option<u64>, opened_ms: u64) -> Option<Resume> {
+    /// run has sent the lines from `first_line` on, after the nodes' time `opened_ms`, and began in the cluster's `history`.
+    pub(super) fn resume_ids(
+        &self,
+        input: &PublishOptions,
+        first_line: Option<u64>,
+        opened_ms: u64,
+        history: u64,
+    ) -> Option<Resume> {
         let is_first_attempt = self.known == 0 && input.resume.is_none();
         let start = first_line.filter(|_| is_first_attempt).map(|line| IdProgress { line, since_ms: opened_ms });
-        self.progress.or(start).map(Resume::Ids).or(input.resume)
+        self.progress.or(start).map(|progress| Resume::Ids { progress, history }).or(input.resume)
     }
 
     /// Counts the SDK's verdict on the message of an input line.
@@ -237,6 +243,10 @@ impl Report {
                 )
             }
             (None, InputEnd::IdsForgotten) => forgotten_ids_error(input),
+            (None, InputEnd::Restored) => {
+                let found = "the cluster was restored during the run, and may have lost lines that it had acknowledged";
+                restored_error(found.into(), input, again).partly()
+            }
             (None, InputEnd::Interrupted) => Failure::interrupted(),
             (None, _) => return Ok(()),
         };
@@ -335,6 +345,23 @@ impl Report {
             false => failure.remedy(failed_lines.remedy(input, again, self.resume)),
         }
     }
+}
+
+/// Returns the error for a run whose earlier lines a restore may have lost. `found` is its message.
+pub(super) fn restored_error(found: String, input: &PublishOptions, again: CommandLine) -> Failure {
+    let remedy = match input.id {
+        Some(_) => format!(
+            "{}{}   stores the lost lines, with the same input from its beginning; it skips the others unless they are \
+             older than the room's id window",
+            again.without("--resume").line(),
+            input.source.redirection()
+        ),
+        None => format!(
+            "find the missing lines with `unibusctl sub {} --from earliest --until-end`, and publish them again",
+            input.subject
+        ),
+    };
+    Failure::of_code(ErrorCode::OutOfOrder, found).remedy(remedy)
 }
 
 /// Returns the error for a run that cannot tell whether an earlier one has stored its lines.

@@ -11,7 +11,11 @@ pub enum Resume {
     /// The nodes have counted the messages of the run's producer.
     Producer(ResumePoint),
     /// The run had `--id`. A long run can outlast the room's id window, so the point skips the lines that are stored.
-    Ids(IdProgress),
+    Ids {
+        progress: IdProgress,
+        /// The cluster's history when the run began. A restore since then may have lost any of the stored lines.
+        history: u64,
+    },
 }
 
 /// How far a run with `--id` has come.
@@ -30,7 +34,10 @@ impl fmt::Display for Resume {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Producer(point) => point.fmt(f),
-            Self::Ids(IdProgress { line, since_ms }) => write!(f, "{LINE_PREFIX}{line}-{since_ms:x}"),
+            Self::Ids { progress: IdProgress { line, since_ms }, history } => {
+                write!(f, "{LINE_PREFIX}{line}-{since_ms:x}")?;
+                if *history > 0 { write!(f, "-{history:x}") } else { Ok(()) }
+            }
         }
     }
 }
@@ -39,10 +46,12 @@ impl FromStr for Resume {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let parse_progress = || {
-            let (line, since_ms) = text.strip_prefix(LINE_PREFIX)?.split_once('-')?;
-            Some(IdProgress { line: line.parse().ok()?, since_ms: u64::from_str_radix(since_ms, 16).ok()? })
+        let parse_ids = || {
+            let (line, times) = text.strip_prefix(LINE_PREFIX)?.split_once('-')?;
+            let (since_ms, history) = times.split_once('-').unwrap_or((times, "0"));
+            let progress = IdProgress { line: line.parse().ok()?, since_ms: u64::from_str_radix(since_ms, 16).ok()? };
+            Some(Self::Ids { progress, history: u64::from_str_radix(history, 16).ok()? })
         };
-        parse_progress().map_or_else(|| text.parse().map(Self::Producer), |progress| Ok(Self::Ids(progress)))
+        parse_ids().map_or_else(|| text.parse().map(Self::Producer), Ok)
     }
 }

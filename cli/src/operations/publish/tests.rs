@@ -157,9 +157,9 @@ fn a_run_with_ids_continues_after_its_last_acknowledged_line() {
     let resume = |acks: &[Ack]| {
         let mut tally = tally(acks.iter().copied());
         (1..).zip(acks).for_each(|(line, ack)| tally.advance(line, ack));
-        tally.resume_ids(&input, Some(1), 7)
+        tally.resume_ids(&input, Some(1), 7, 0)
     };
-    let at = |line, since_ms| Some(Resume::Ids(IdProgress { line, since_ms }));
+    let at = |line, since_ms| Some(Resume::Ids { progress: IdProgress { line, since_ms }, history: 0 });
 
     assert_eq!(resume(&[]), at(1, 7));
     assert_eq!(resume(&[ack(1, true), Ack { time_ms: 9, ..ack(2, false) }]), at(3, 9));
@@ -171,6 +171,20 @@ fn a_run_with_ids_continues_after_its_last_acknowledged_line() {
     let remedy = report.verdict(&input, again(COMMAND)).unwrap_err().remedy.unwrap();
     assert!(remedy.starts_with(&format!("{COMMAND} --resume line2-ff ")), "{remedy}");
     assert_eq!("line2-ff".parse().ok(), at(2, 255));
+}
+
+#[test]
+fn a_run_with_ids_skips_lines_only_in_the_history_that_has_stored_them() {
+    let is_accepted = |point: &str, history| {
+        let resume: Resume = point.parse().unwrap();
+        assert_eq!(resume.to_string(), point);
+        let input = PublishOptions { id: Some("import".into()), resume: Some(resume), ..input() };
+        input.check_resumed_history(history, again(COMMAND)).is_ok()
+    };
+
+    assert!(is_accepted("line2-ff", 0) && is_accepted("line2-ff-a", 10));
+    assert!(!is_accepted("line2-ff", 10) && !is_accepted("line2-ff-a", 11));
+    assert!(is_accepted("line1-ff", 10), "it skips no line");
 }
 
 #[test]
