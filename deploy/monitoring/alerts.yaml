@@ -15,6 +15,15 @@ groups:
           summary: "Nothing is stored in some rooms or in all: too few nodes run, or they do not reach each other"
           runbook: runbooks/UnibusNoLeader.md
 
+      # Closed nodes are ready. Five minutes leave an operator who is at work the time to answer the opening's question.
+      - alert: UnibusClusterClosed
+        expr: max by (job) (unibus_cluster_closed) == 1
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The cluster was restored or recovered, and serves nobody until it is opened"
+          runbook: runbooks/UnibusClusterClosed.md
+
       - alert: UnibusNodeDown
         expr: max by (job, peer) (unibus_peer_reachable) == 0
         for: 1m

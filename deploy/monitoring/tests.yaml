@@ -53,6 +53,23 @@ tests:
               summary: "Nothing is stored in some rooms or in all: too few nodes run, or they do not reach each other"
               runbook: runbooks/UnibusNoLeader.md
 
+  # The cluster stays closed for 10 minutes. Both nodes report that, and there is one alert.
+  - name: UnibusClusterClosed
+    interval: 1m
+    input_series:
+      - { series: 'unibus_cluster_closed{instance="a:1", job="unibus"}', values: '1x10 0x5' }
+      - { series: 'unibus_cluster_closed{instance="b:1", job="unibus"}', values: '1x10 0x5' }
+    alert_rule_test:
+      - { alertname: UnibusClusterClosed, eval_time: 4m, exp_alerts: [] }
+      - alertname: UnibusClusterClosed
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: unibus }
+            exp_annotations:
+              summary: "The cluster was restored or recovered, and serves nobody until it is opened"
+              runbook: runbooks/UnibusClusterClosed.md
+      - { alertname: UnibusClusterClosed, eval_time: 12m, exp_alerts: [] }
+
   # n3 is first not heard by n1 alone, then by nobody.
   - name: UnibusNodeDown
     interval: 1m

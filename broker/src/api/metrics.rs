@@ -41,6 +41,8 @@ pub struct Sample {
     pub peers: Vec<NodeStatus>,
     /// The highest feature level that all nodes of the cluster support.
     pub cluster_feature_level: u32,
+    /// True if the cluster was restored or recovered, and has not been opened since.
+    pub is_closed: bool,
     /// Number of problems that `unibusctl status` lists.
     pub problems: u64,
     /// The backlogs of consumers, and the time since the last message of each room in `metrics.rooms`.
@@ -73,6 +75,8 @@ pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<Stri
     registry.register("build_info", "Version of the program", build);
     let ready = "1 when the node is ready: its groups are up to date and its disk takes messages; /readyz says why not";
     register_gauge(&mut registry, "ready", ready, i64::from(status.not_ready.is_empty()));
+    let help = "1 when the cluster serves nobody because it was restored or recovered; unibusctl trust open opens it";
+    register_gauge(&mut registry, "cluster_closed", help, i64::from(sample.is_closed));
     register_gauge(&mut registry, "connections", "Clients connected over TLS", clamp_i64(sample.connections));
     register_gauge(&mut registry, "subscriptions", "Open subscriptions", clamp_i64(status.subscriptions));
     register_gauge(&mut registry, "disk_used_bytes", "Bytes of the data directory", clamp_i64(status.disk_used_bytes));

@@ -305,6 +305,7 @@ impl Probe for NodeProbe {
                 disk_days_left: self.node.disk_days_left(),
                 peers,
                 cluster_feature_level: service.shards().feature_level(),
+                is_closed: service.is_closed(),
                 problems: cluster.problems.len() as u64,
                 figures,
             }
