@@ -1,11 +1,16 @@
 //! A restored or recovered cluster serves nobody until its operator opens it, and old data then grants no access.
 
+use std::fs;
+use std::io::Write;
+use std::process::{Child, Stdio};
 use std::time::{Duration, SystemTime};
 
 use crate::dev::{Dev, Home, NodeProcess, until};
 
 const INSTALL: &str = "unibus-node install cluster.toml --bundle nodes.bundle";
 const RESTORE: &str = "unibus-node restore saved --hosts cluster.toml --bundle nodes.bundle";
+/// Exit code of a command that has left steps to its user.
+const PARTLY: i32 = 3;
 /// Exit code of a command whose user cannot sign in, or lacks a permission.
 const DENIED: i32 = 4;
 /// Exit code of a command that the cluster has not served.
@@ -59,6 +64,45 @@ impl Site {
         home.ok("unibusctl join <token");
         home
     }
+
+    /// Returns the value of the node's gauge `unibus_cluster_closed`.
+    fn closed_gauge(&self) -> String {
+        let probe = "UNIBUS_NODE_DATA_DIR=$PWD/plan/n1/data unibus-node probe metrics --bundle nodes.bundle --name n1";
+        self.home.ok(&format!("{probe} | sed -n 's/^unibus_cluster_closed //p'"))
+    }
+}
+
+/// A `unibusctl` in the background, which is killed when this is dropped. Its messages are in the file `said`.
+struct Running(Child);
+
+impl Running {
+    fn start(home: &Home, arguments: &str) -> Self {
+        let said = fs::File::create(home.path().join("said")).unwrap();
+        let mut command = home.command("unibusctl");
+        command.args(["--timeout", "5m"]).args(arguments.split(' ')).stdin(Stdio::piped()).stderr(said);
+        Self(command.spawn().unwrap())
+    }
+
+    fn write(&mut self, input: &str) {
+        self.0.stdin.as_mut().unwrap().write_all(input.as_bytes()).unwrap();
+    }
+
+    /// Ends the input, and returns the exit code.
+    fn finish(mut self) -> Option<i32> {
+        self.0.wait().unwrap().code()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+/// Returns the value of `--resume` in the messages of a failed `pub`.
+fn resume_point(said: &str) -> &str {
+    said.split_once("--resume ").unwrap().1.split_whitespace().next().unwrap()
 }
 
 #[test]
@@ -77,9 +121,11 @@ fn a_revoked_admin_gets_nothing_before_or_after_the_opening() {
         let said = home.fails("unibusctl user list --timeout 2s", &[UNAVAILABLE]);
         assert!(said.contains("unibusctl trust open"), "{said}");
     }
+    assert_eq!(site.closed_gauge(), "1\n");
 
     site.home.ok(&format!("{INSTALL} --yes"));
 
+    assert_eq!(site.closed_gauge(), "0\n");
     site.home.ok("UNIBUS_CREDENTIALS_FILE=billing.credentials unibusctl pub cards 4111");
     assert_eq!(site.home.read("cards"), "4111");
     assert_eq!(site.home.ok("unibusctl room member list cards | cut -f1"), "ann\nbilling\nrecovery\n");
@@ -146,6 +192,8 @@ fn a_cluster_whose_plan_and_root_were_lost_with_the_hosts_is_opened_by_install()
     site.home.ok("unibusctl service new gone --room cards && unibusctl pub cards before");
     site.home.ok("unibusctl backup create saved && unibusctl user revoke gone --yes");
     let profile = site.home.ok("cat config/unibus/profiles/ann.json ann.ca.crt");
+    site.node = None;
+    site.home.ok("rm nodes.bundle");
     site.restore("&& rm -r lost");
 
     let said = site.home.fails(&format!("{INSTALL} --yes"), &[0]);
@@ -156,6 +204,26 @@ fn a_cluster_whose_plan_and_root_were_lost_with_the_hosts_is_opened_by_install()
     assert_eq!(site.home.read("cards"), "beforeafter");
     let as_gone = "UNIBUS_CA_FILE=plan/n1/client-ca.crt UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list";
     assert!(site.home.fails(as_gone, &[DENIED]).contains("revoked"));
+}
+
+#[test]
+fn a_rehearsal_never_replaces_the_bundle_of_the_live_cluster() {
+    let site = Site::install();
+    let home = &site.home;
+    home.ok("unibusctl backup create saved && cp nodes.bundle live");
+    home.ok("unibus-node restore saved --hosts cluster.toml --out drill --bundle drill.bundle");
+
+    for (command, reason) in [
+        (format!("{RESTORE} --out again"), "a restore without --ca has other certificate authorities"),
+        (format!("{RESTORE} --out again --ca drill/ca"), "the restored plan in drill/ca has other"),
+        (format!("{RESTORE} --out again --ca plan/ca"), "a cluster that is running"),
+        (format!("{INSTALL} --out drill --yes"), "the restored plan in drill has other"),
+        ("unibus-node plan --out drill --bundle nodes.bundle --cluster-is-down".into(), "the restored plan in drill"),
+    ] {
+        let said = home.fails(&command, &[1]);
+        assert!(said.contains(reason) && said.contains("name another file"), "{command}: {said}");
+        home.ok("cmp nodes.bundle live && test ! -e again");
+    }
 }
 
 #[test]
@@ -171,6 +239,159 @@ fn a_device_that_returns_after_the_opening_repeats_its_own_removal() {
     bob.ok("unibusctl pub own secret");
 
     assert_eq!(bob.ok("unibusctl room member list own | cut -f1"), "bob\nrecovery\n");
+}
+
+#[test]
+fn a_running_program_repeats_its_lost_removal_once_a_fault_has_passed() {
+    let mut site = Site::install();
+    let bob = site.add_person("bob");
+    site.home.ok("unibusctl service new gone && unibusctl user role bob admin");
+    bob.ok("unibusctl room create own && unibusctl room member add own gone");
+    site.home.ok("unibusctl backup create saved");
+    bob.ok("unibusctl room member remove own gone --yes");
+    site.restore_and_open();
+    let rooms_of_gone = || site.home.ok("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list | cut -f1");
+
+    // A folder in the place of the journal's file makes each attempt fail.
+    bob.ok("cd data/unibus/keys/*/journal && mv changes away && mkdir changes");
+    assert!(bob.fails("unibusctl room list", &[0]).contains("could not repeat them yet"));
+    let _reader = Running::start(&bob, "sub own");
+    until("the first attempt has failed", || bob.ok("cat said").contains("could not repeat them yet"));
+    assert_eq!(rooms_of_gone(), "own\n");
+    bob.ok("cd data/unibus/keys/*/journal && rmdir changes && mv away changes");
+
+    until("the removal is repeated", || rooms_of_gone().is_empty());
+    assert_eq!(bob.ok("grep -c 'could not repeat' said"), "1\n");
+}
+
+#[test]
+fn a_lost_revocation_is_repeated_although_the_machine_has_left_its_branch_of_the_log() {
+    let mut site = Site::install();
+    let bob = site.add_person("bob");
+    site.home.ok("unibusctl service new gone && unibusctl user role bob admin");
+    bob.file("token", &site.home.ok("unibusctl user invite carol --room cards"));
+    bob.ok("unibusctl join <token && unibusctl profile use bob");
+    site.home.ok("unibusctl backup create saved");
+    bob.ok("unibusctl user revoke gone --yes && unibusctl --profile carol pub cards before");
+    site.restore_and_open();
+    let as_gone = "UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list";
+    // The journal is then as after a failed attempt: the branch is abandoned, and its loss is not repeated.
+    bob.ok("unibusctl --profile carol pub cards after");
+    site.home.ok(as_gone);
+
+    let said = bob.fails("unibusctl room list", &[0]);
+
+    assert!(said.contains("revoke user gone; this device has repeated them"), "{said}");
+    assert!(site.home.fails(as_gone, &[DENIED]).contains("revoked"));
+    assert!(!bob.fails("unibusctl room list", &[0]).contains("HISTORY_CUT"));
+}
+
+#[test]
+fn without_leaves_out_the_losses_of_one_signer_and_names_the_step_that_ends_that_key() {
+    let mut site = Site::install();
+    let [bob, eve] = ["bob", "eve"].map(|user| site.add_person(user));
+    site.home.ok("unibusctl user role bob admin && unibusctl user role eve admin");
+    site.home.ok("unibusctl service new billing --room cards && unibusctl service new gone");
+    site.home.ok("unibusctl backup create saved");
+    bob.ok("unibusctl user revoke gone --yes");
+    eve.ok("unibusctl user revoke billing --yes");
+    site.restore("--ca lost/ca");
+    let waiting = [&bob, &eve].map(|home| Running::start(home, "whoami"));
+    until("both journals are handed in", || {
+        let said = site.home.fails("unibusctl trust open", &[2]);
+        said.contains("revoke user gone (signed by bob)") && said.contains("revoke user billing (signed by eve)")
+    });
+    drop(waiting);
+
+    let misspelt = site.home.fails("unibusctl trust open --without evee --yes", &[2]);
+    assert!(misspelt.contains("--without: found evee"), "{misspelt}");
+    let said = site.home.fails("unibusctl trust open --without eve --yes", &[PARTLY]);
+
+    assert!(said.contains("again; run: unibusctl user revoke eve"), "{said}");
+    site.home.ok("unibusctl user revoke eve --yes");
+    eve.fails("unibusctl pub cards stolen", &[DENIED]);
+    site.home.ok("UNIBUS_CREDENTIALS_FILE=billing.credentials unibusctl pub cards 4111");
+    assert_eq!(site.home.read("cards"), "4111");
+    site.home.fails("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list", &[DENIED]);
+}
+
+#[test]
+fn an_opening_through_the_socket_replays_the_operators_losses_and_names_steps_that_work() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl service new gone --room cards && unibusctl service new fired");
+    site.home.ok("unibusctl backup create saved && unibusctl service new late --room cards");
+    site.home.ok("unibusctl user revoke fired --yes && unibusctl room member remove cards gone --yes");
+    site.restore("--ca lost/ca && rm -r lost plan/ca plan/recovery.credentials");
+    let publish =
+        |user: &str| format!("HOME=/nonexistent UNIBUS_CREDENTIALS_FILE={user}.credentials unibusctl pub cards x");
+
+    let wrong = site.home.fails("unibusctl trust open --socket admin.sock --timeout 1s --yes", &[UNAVAILABLE]);
+    assert!(wrong.contains("connect to the socket admin.sock: No such file"), "{wrong}");
+    let said = site.home.fails("unibusctl trust open --socket plan/n1/data/admin.sock --yes", &[PARTLY]);
+
+    assert!(site.home.fails(&publish("fired"), &[DENIED]).contains("revoked"));
+    assert!(site.home.fails(&publish("gone"), &[1, DENIED]).contains("ROOM_NOT_FOUND"));
+    let steps: Vec<&str> = said.lines().filter_map(|line| Some(line.split_once("; run: unibusctl ")?.1)).collect();
+    let expected =
+        ["room accept-restore cards", "room member remove cards gone", "room member add cards late --role member"];
+    assert_eq!(steps, expected);
+    for step in steps {
+        site.home.ok(&format!("unibusctl {step} --yes"));
+    }
+    site.home.ok(&publish("late"));
+    assert_eq!(site.home.ok("unibusctl room member list cards | cut -f1"), "ann\nlate\nrecovery\n");
+}
+
+#[test]
+fn a_resumed_run_skips_no_line_that_a_restore_has_lost() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl room create plain --plaintext && unibusctl backup create saved");
+    let fail_at_line_4 = |home: &Home, run: &str| {
+        let said = home.fails(&format!("(seq 3; head -c 2000000 /dev/zero | tr '\\0' x) | unibusctl {run}"), &[PARTLY]);
+        format!("seq 5 | unibusctl {run} --resume {}", resume_point(&said))
+    };
+    let with_ids = fail_at_line_4(&site.home, "pub cards --lines --id a");
+    let with_producer = fail_at_line_4(&site.home, "pub plain --lines");
+    site.restore_and_open();
+
+    site.home.ok(&with_producer);
+    assert_eq!(site.home.read("plain"), "1\n2\n3\n4\n5\n");
+
+    let said = site.home.fails(&with_ids, &[1]);
+    assert!(said.contains("may have lost any line before line 4; nothing was stored"), "{said}");
+    assert!(said.contains("-> unibusctl pub cards --lines --id a   stores the lost lines"), "{said}");
+    assert_eq!(site.home.read("cards"), "");
+    // A run that begins in the restored cluster can be resumed there.
+    site.home.ok(&fail_at_line_4(&site.home, "pub cards --lines --id a"));
+    assert_eq!(site.home.read("cards"), "1\n2\n3\n4\n5\n");
+}
+
+#[test]
+fn a_run_that_outlasts_a_restore_neither_succeeds_nor_is_resumed() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl room create other && unibusctl backup create saved");
+    let mut complete = Running::start(&site.home, "pub cards --lines");
+    site.home.ok("mv said said.complete");
+    let mut failing = Running::start(&site.home, "pub other --lines");
+    for (run, room) in [(&mut complete, "cards"), (&mut failing, "other")] {
+        run.write("1\n");
+        until("the first line is stored", || site.home.read(room) == "1\n");
+        // The answer to the first line precedes the second line.
+        run.write("2\n");
+        until("the second line is stored", || site.home.read(room) == "1\n2\n");
+    }
+    site.restore_and_open();
+
+    complete.write("3\n");
+    failing.write("3\n");
+    until("the run goes on", || site.home.read("other").ends_with("3\n"));
+    failing.write(&format!("{}\n", "x".repeat(2_000_000)));
+
+    assert_eq!((complete.finish(), failing.finish()), (Some(PARTLY), Some(PARTLY)));
+    assert!(site.home.ok("cat said.complete").contains("the cluster was restored during the run"));
+    let point = resume_point(&site.home.ok("cat said")).to_owned();
+    let said = site.home.fails(&format!("seq 4 | unibusctl pub other --lines --resume {point}"), &[1]);
+    assert!(said.contains("restored since it began"), "{said}");
 }
 
 #[test]

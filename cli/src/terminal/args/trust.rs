@@ -88,7 +88,7 @@ pub struct TrustOpenArgs {
     #[arg(long, value_name = "PATH")]
     pub socket: Option<PathBuf>,
     /// Ignore the losses of access that this user has signed and only other devices know, as after the theft of an
-    /// admin's key. Repeat the option for more users
+    /// admin's key. The user keeps access until you revoke it. Repeat the option for more users
     #[arg(long, value_name = "HANDLE")]
     pub without: Vec<Handle>,
 }

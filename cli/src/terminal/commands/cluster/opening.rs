@@ -1,13 +1,17 @@
 //! The command `trust open`, which opens a restored or recovered cluster. The SDK decides what is replayed; this file
 //! gives it the keys, shows its plan and asks.
 
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use unibus_client::opening::{self, Authority, Change, Left, Opening, Plan, Repeated, Source};
 use unibus_client::{Client, ClientConfig, Credentials, Environment, Platform as _, TokioPlatform, Unibus};
 use unibus_host::files::Identity;
+use unibus_proto::code::ErrorCode;
+use unibus_proto::id::Handle;
 use unibus_proto::restore;
 use unibus_proto::v1::DeviceKind;
 
@@ -36,7 +40,7 @@ pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<(
         return Err(Failure::usage(format!("--node: found the name {name}, which a closed cluster does not resolve"))
             .remedy("give the node's host:port, or leave out --node"));
     }
-    let authority = match args.socket {
+    let authority: Authority = match args.socket {
         Some(_) => Arc::new(|_: &[u8]| Vec::new()),
         None => load_authority(&args.plan)?,
     };
@@ -54,15 +58,21 @@ pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<(
         (socket, _) => connect_to_socket(socket.as_deref().expect("only a socket needs no session"), &session, global),
     };
 
-    let mut opening = Opening::new(&client, authority);
-    if let Some(root) = &root {
-        opening = opening.sealing_with(root.identity().clone());
-    }
-    for user in &args.without {
-        opening = opening.without(user.clone());
-    }
-    let mut plan = Box::pin(opening.plan()).await.during(STEP)?;
+    let with_everybody = || {
+        let opening = Opening::new(&client, authority.clone());
+        root.iter().fold(opening, |opening, root| opening.sealing_with(root.identity().clone()))
+    };
+    let opening = args.without.iter().cloned().fold(with_everybody(), Opening::without);
+    let planned = Box::pin(opening.plan()).await.during(STEP);
+    let mut plan = planned.map_err(|failure| explain_unreachable_socket(failure, args.socket.as_deref()))?;
     if let Some(plan) = &mut plan {
+        for user in &args.without {
+            if plan.users.iter().any(|access| access.user == user.as_str()) {
+                add_step_to_revoke(plan, user);
+            } else {
+                Box::pin(require_signer(with_everybody(), user)).await?;
+            }
+        }
         if args.socket.is_some() {
             plan.left.append(&mut plan.by_hand);
             plan.warnings.push(UNSIGNED_NOTE.into());
@@ -78,6 +88,35 @@ pub async fn run(args: &TrustOpenArgs, global: &Global, out: Output) -> Result<(
         None => None,
     };
     print_result(plan.as_ref(), repeated.as_ref(), out)
+}
+
+/// Says that a user of `--without` keeps access, and names the step that ends it.
+fn add_step_to_revoke(plan: &mut Plan, user: &Handle) {
+    let what = format!("{user} still has access, so a device with that key can sign the ignored changes again");
+    plan.warnings.push(what.clone());
+    plan.left.push(Left { what, command: format!("unibusctl user revoke {user}") });
+}
+
+/// Fails unless `opening` would replay a change that `user` has signed. A misspelt name in `--without` would otherwise let
+/// a thief's changes pass.
+async fn require_signer(opening: Opening, user: &Handle) -> Result<()> {
+    // The journals have been handed in already.
+    let opening = opening.waiting(Duration::ZERO);
+    let changes = Box::pin(opening.plan()).await.during(STEP)?.map(|plan| plan.changes).unwrap_or_default();
+    if changes.iter().any(|change| change.signer == user.as_str()) {
+        return Ok(());
+    }
+    let message = format!("--without: found {user}, expected a user who has access or has signed a replayed change");
+    let remedy = "correct the name, or leave it out; `unibusctl trust open` shows the signers before it asks";
+    Err(Failure::usage(message).remedy(remedy).during(STEP))
+}
+
+/// Replaces the failure to reach a node with the reason why its `socket` takes no connection.
+fn explain_unreachable_socket(failure: Failure, socket: Option<&Path>) -> Failure {
+    let Some(socket) = socket.filter(|_| failure.code == ErrorCode::Unreachable.as_str()) else { return failure };
+    let Err(error) = UnixStream::connect(socket) else { return failure };
+    Failure { message: format!("{STEP}: connect to the socket {}: {error}", socket.display()), ..failure }
+        .remedy("name admin.sock in the data directory of a running node, and run the command as root")
 }
 
 /// Returns a signer with all client authorities of the plan. While an authority is being replaced, some devices trust only
@@ -142,9 +181,11 @@ fn describe_plan(plan: &Plan) -> String {
         let holder = source.user.as_ref().map_or("this machine".into(), |user| format!("a device of {user}"));
         format!("  {holder}, until {}", rfc3339(source.known_until_ms))
     };
-    if !plan.sources.is_empty() {
+    // A device that has never read the access log knows nothing.
+    let sources: Vec<_> = plan.sources.iter().filter(|source| source.known_until_ms > 0).collect();
+    if !sources.is_empty() {
         lines.push("Later changes of access are known from:".into());
-        lines.extend(plan.sources.iter().map(describe_source));
+        lines.extend(sources.into_iter().map(describe_source));
     }
     if !plan.changes.is_empty() {
         lines.push("These changes will be replayed:".into());
