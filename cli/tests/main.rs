@@ -16,6 +16,7 @@ mod hosts;
 mod install;
 mod invitations;
 mod layers;
+mod limits;
 mod live;
 mod node;
 mod offline;

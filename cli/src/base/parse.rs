@@ -8,7 +8,7 @@ use std::time::Duration;
 use unibus_client::{Client, MessageRef, Profiles, RoomKey, Start};
 use unibus_host::input::units;
 use unibus_proto::id::GroupId;
-use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX};
+use unibus_proto::limits::{HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::StateKind;
 use unibus_proto::validate::check_id_window;
@@ -96,14 +96,11 @@ pub fn message_place(text: &str) -> Result<MessagePlace, String> {
     Ok(MessagePlace { subject, sequence: sequence.parse().map_err(|_| invalid())? })
 }
 
-/// Maximum length of `--id` in bytes. It leaves space for the line number that is appended with `--lines`.
-const ID_BYTES_MAX: usize = 1_000;
-
 /// Parses the id of a message or a file.
 pub fn message_id(text: &str) -> Result<String, String> {
     match text.len() {
-        1..=ID_BYTES_MAX => Ok(text.into()),
-        found => Err(format!("found {found} bytes, expected 1 to {ID_BYTES_MAX}")),
+        1..=MESSAGE_ID_BYTES_MAX => Ok(text.into()),
+        found => Err(format!("found {found} bytes, expected 1 to {MESSAGE_ID_BYTES_MAX}")),
     }
 }
 
