@@ -6,15 +6,19 @@ mkdir -p "$work/desk/bin"
 cd "$work/desk" || exit
 export XDG_CONFIG_HOME=$PWD/config XDG_DATA_HOME=$PWD/data SEEN_STEPS=$PWD/steps
 ssh-keygen -q -t ed25519 -N '' -f key
-printf '%s\n' "IdentityFile $PWD/key" "UserKnownHostsFile $PWD/known" 'StrictHostKeyChecking accept-new' >ssh.conf
+printf '%s\n' "IdentityFile $PWD/key" "UserKnownHostsFile $PWD/known" 'StrictHostKeyChecking accept-new' \
+  'RemoteCommand tmux new -A' 'RequestTTY force' >ssh.conf
 for host in "${hosts[@]}"; do
   on "$host" apt-get install --yes --quiet --option Dpkg::Use-Pty=0 /packages/new.deb >"$work/$host.log" 2>&1 ||
     fail "install on $host"
   on "$host" 'mkdir -p /root/.ssh && cat >/root/.ssh/authorized_keys' <key.pub
 done
 cp "$work/cluster.toml" .
-# The last node keeps its data outside the package's directory.
-echo 'data_dir = "/srv/unibus"' >>cluster.toml
+# Two nodes keep their data outside the package's directory, one of them on a disk of its own.
+sed -i '/^name = "n2"/a data_dir = "/srv/unibus"' cluster.toml
+echo 'data_dir = "/home/unibus"' >>cluster.toml
+on "$last" 'mkdir /disk /home/unibus && echo "/disk /home/unibus none bind,nofail" >>/etc/fstab && systemctl daemon-reload'
+on "$last" systemctl start home-unibus.mount
 
 say "install: killed after each step, and repeated"
 # `unibus-node` would prefer a unibusctl beside it to the wrapper.
@@ -52,13 +56,37 @@ for node in n1 n2 n3; do
   unibusctl config effective --node $node | grep -E 'user_connections\s+600' || fail "$node lacks the setting"
 done
 
+say "install: a bad setting, and its correction"
+pids() { for host in "$@"; do on "$host" systemctl show --value --property MainPID unibus-node; done; }
+running=$(pids "${hosts[@]:1}")
+{ cat cluster.toml && printf '[store]\ndisk_low_bytes = "900 TiB"\n'; } >bad.toml
+unibus-node install bad.toml >"$work/bad.log" 2>&1 &
+installing=$!
+until_ok 90 "install does not say why it waits" grep '^n1 (.*takes no new messages' "$work/bad.log"
+kill "$installing"
+[ "$(pids "${hosts[@]:1}")" = "$running" ] || fail "the bad setting has spread"
+timeout 120 unibus-node install cluster.toml || fail "the corrected setting does not mend the node"
+
+say "install: a node waits for its disk, and heals on a blank one"
+on "$last" 'systemctl stop unibus-node home-unibus.mount && mv /disk /dead-disk && touch /disk'
+if on "$last" systemctl start unibus-node; then fail "the node has started without its disk"; fi
+[ -z "$(on "$last" ls /home/unibus)" ] || fail "the node has written below the mount point"
+on "$last" 'rm /disk && mkdir -m 755 /disk /disk/lost+found && systemctl start unibus-node'
+until_ok 90 "the node does not heal by itself" on "$last" unibus-node probe readyz
+on "$last" test -d /disk/wal || fail "the data is not on the new disk"
+on "${hosts[1]}" 'systemctl stop unibus-node && rm -r /srv/unibus && mkdir -m 755 /srv/unibus /srv/unibus/lost+found'
+timeout 120 unibus-node install cluster.toml || fail "install does not set up a blank disk"
+for node in n2 n3; do
+  unibusctl --node $node sub jobs.invoices --from earliest --until-end | grep 'invoice 4711' || fail "$node lacks the message"
+done
+
 say "install: an upgrade of the package finds the bundle"
 on "$last" 'apt-get install --reinstall --yes --quiet /packages/new.deb' >"$work/upgrade.log" 2>&1
 grep 'unibusctl node drain n3' "$work/upgrade.log" || fail "the package does not know its node"
 
 say "install: all disks are lost, and restored"
 unibusctl backup create backups/
-for host in "${hosts[@]}"; do on "$host" 'systemctl stop unibus-node && rm -rf /var/lib/unibus /srv/unibus/*'; done
+for host in "${hosts[@]}"; do on "$host" 'systemctl stop unibus-node && rm -rf /var/lib/unibus /srv/unibus /home/unibus/*'; done
 mv plan lost-plan
 unibus-node restore backups/ --hosts cluster.toml --ca lost-plan/ca
 unibus-node install cluster.toml --yes
