@@ -17,7 +17,9 @@ use prost::Message;
 use unibus_client::RoomSettings;
 use unibus_host::files::{Identity, InvitationToken};
 use unibus_proto::signed::sha256;
-use unibus_proto::v1::{KeyringTerms, Right, RoomPolicy, RoomRole, RosterOp};
+use unibus_proto::v1::{
+    AcceptInvitationRequest, CreateInvitationRequest, KeyringTerms, Right, RoomPolicy, RoomRole, RosterOp,
+};
 use unibus_sim_node::sim::random::hash_bytes;
 
 use crate::model::Number;
@@ -278,6 +280,11 @@ impl Witness {
             ("AccessRecord", Value::Bytes(record)) => records.push(decode(record)),
             _ => {}
         });
+        match rpc.name.as_str() {
+            "CreateInvitation" => records.push(decode(&decode::<CreateInvitationRequest>(request).record)),
+            "AcceptInvitation" => records.push(decode(&decode::<AcceptInvitationRequest>(request).record)),
+            _ => {}
+        }
         records.iter().try_for_each(|record| self.judge_record(sender, record))?;
         documents.iter().try_for_each(|signed| self.judge_document(sender, signed))?;
 
