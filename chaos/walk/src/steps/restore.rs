@@ -56,6 +56,7 @@ impl World {
         let operator = self.site.outsider(self.recovery.clone().with_root(Some(self.root())), Liar::shared());
         let lost = self.lose_cluster(&operator).await?;
         self.open_cluster(&operator).await?;
+        self.read_log_of(&operator).await?;
         self.return_to_model(&lost).await?;
         Ok(true)
     }
@@ -76,8 +77,15 @@ impl World {
     async fn prepare_loss(&self, operator: &Bus) -> Checked {
         self.site.heal().await?;
         self.check_sound()?;
-        self.site.insist(async || operator.client().access_log().await).await?;
+        self.read_log_of(operator).await?;
         self.site.witness.lock().was_restored = true;
+        Ok(())
+    }
+
+    /// Lets an outsider read the access log, and shows it to the witness, who has not seen what outsiders have sealed.
+    pub async fn read_log_of(&self, outsider: &Bus) -> Checked {
+        let log = self.site.insist(async || outsider.client().access_log().await).await?;
+        self.site.witness.lock().note_records(log.records());
         Ok(())
     }
 

@@ -8,6 +8,11 @@ use crate::route::RECOVERY;
 use crate::verdict::{Checked, ensure};
 
 impl Witness {
+    /// Records entries that outsiders may have sealed, so that a device which hands them in is not taken for their author.
+    pub fn note_records(&mut self, records: &[AccessRecord]) {
+        self.entries.extend(records.iter().map(|record| hash(&record.entry)));
+    }
+
     pub(super) fn judge_record(&mut self, sender: Sender, record: &AccessRecord) -> Checked {
         let entry: AccessEntry = decode(&record.entry);
         // The admin's program also seals as the root, which it has just created.

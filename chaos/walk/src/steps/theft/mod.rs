@@ -135,6 +135,7 @@ impl World {
         ensure!(Secret, Box::pin(scene.adds_mole()).await? == is_member, "{loot:?}: the thief has added a member");
         Box::pin(scene.check_readers(&Liar::shared())).await?;
         scene.root.remove_room(scene.subject.as_str()).await?;
+        self.read_log_of(&theft.root).await?;
         if crosses_restore {
             // The model does not know the room that this backup has.
             self.backup = None;
