@@ -340,7 +340,8 @@ fn start_cutting_relay(node: String, bytes: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let carry = |from: &TcpStream, to: &TcpStream, bytes| {
-        let (from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+        let from = from.try_clone().unwrap();
+        let mut to = to.try_clone().unwrap();
         thread::spawn(move || {
             io::copy(&mut from.take(bytes), &mut to).ok();
             to.shutdown(Shutdown::Write).ok();

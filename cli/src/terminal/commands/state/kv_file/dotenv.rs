@@ -67,7 +67,8 @@ pub fn check_line_count(text: &str) -> Result<(), String> {
     if lines <= LINES_MAX {
         return Ok(());
     }
-    let (found, limit) = (thousands(lines as u64), thousands(LINES_MAX as u64));
+    let found = thousands(lines as u64);
+    let limit = thousands(LINES_MAX as u64);
     Err(format!("found {found} lines, but a .env file may have at most {limit}"))
 }
 
