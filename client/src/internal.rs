@@ -13,7 +13,7 @@ use unibus_proto::v1::Room;
 
 use crate::Publisher;
 pub use crate::close::time_after_handlers;
-pub use crate::e2e::run::{open_run_message, seal_run_messages};
+pub use crate::e2e::run::{RunPlaintext, encrypt_run, open_run_message};
 use crate::e2e::{RoomSealer, Sealer};
 pub use crate::error::doubt::allows_unknown_outcome;
 pub use crate::publish::checking::CheckedFuture;

@@ -63,6 +63,8 @@ pub fn message(content: impl Into<Message>) -> Received {
         headers,
         body,
         loaded_file: None,
+        id: None,
+        seal: Default::default(),
         restores_sender: false,
     }
 }

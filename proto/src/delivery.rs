@@ -31,22 +31,38 @@ const SEQUENCE_KEY: u8 = 1 << 3;
 const TIME_KEY: u8 = 2 << 3;
 /// The protobuf key of an entry that is a part of a blob: field 5, length-delimited.
 const PART_KEY: u8 = 5 << 3 | 2;
+/// The protobuf key of an entry that is a run: field 7, length-delimited.
+const RUN_KEY: u8 = 7 << 3 | 2;
+/// The protobuf key of the count with which a run begins: field 1, varint.
+const COUNT_KEY: u8 = 1 << 3;
 /// The protobuf key of a message's expiry time: field 6, varint. [`Delivery`] does not declare this field, so its
 /// decoders skip it.
 const EXPIRES_KEY: u8 = 6 << 3;
 /// The encoded `part` field of a [`Delivery`] with no content.
 const EMPTY_PART: [u8; 2] = [PART_KEY, 0];
 
-/// An entry of a room, such as a message, in its encoded form. It is encoded once, and the same bytes are stored and
-/// delivered.
+/// An entry of a room, such as a message or the record of a [run](crate::run), in its encoded form. It is encoded once, and
+/// the same bytes are stored and delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredDelivery {
-    /// The entry's sequence number in its room.
+    /// The entry's sequence number in its room. For a run, it is that of the first message.
     pub sequence: Sequence,
     /// Log time at which the entry was stored, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The encoded [`Delivery`].
     pub bytes: Bytes,
+}
+
+impl StoredDelivery {
+    /// Returns whether the entry is the record of a run.
+    pub fn is_run(&self) -> bool {
+        run_count(&self.bytes).is_some()
+    }
+
+    /// Returns the sequences that the entry takes: one, or one for each message of a run.
+    pub fn sequences(&self) -> Range<u64> {
+        self.sequence.0..self.sequence.0.saturating_add(count_of(&self.bytes))
+    }
 }
 
 /// Entries of one room, in order.
@@ -125,6 +141,18 @@ fn split_after_sequence_and_time(delivery: &[u8]) -> (&[u8], &[u8]) {
     delivery.split_at(delivery.len() - rest.len())
 }
 
+/// Returns the number of messages in an encoded [`Delivery`] if it is a run.
+fn run_count(delivery: &[u8]) -> Option<u32> {
+    let mut run = split_after_sequence_and_time(delivery).1.strip_prefix(&[RUN_KEY])?;
+    decode_varint(&mut run).ok()?;
+    decode_varint(&mut run.strip_prefix(&[COUNT_KEY])?).ok()?.try_into().ok().filter(|count| *count > 0)
+}
+
+/// Returns the number of sequences that an encoded [`Delivery`] takes.
+pub fn count_of(delivery: &[u8]) -> u64 {
+    run_count(delivery).map_or(1, u64::from)
+}
+
 /// Appends an expiry time to an encoded [`Delivery`]. `expires_ms` is a log time in milliseconds; 0 means that the
 /// message never expires, and appends nothing.
 pub fn put_expires_ms(expires_ms: u64, delivery: &mut BytesMut) {
@@ -145,13 +173,14 @@ pub fn expires_ms(delivery: &[u8]) -> u64 {
 }
 
 /// Builds the placeholder that readers get for an expired or erased message. It is encoded as an empty part of an
-/// uploaded file, and keeps the message's producer id and message number.
+/// uploaded file, and keeps the message's producer id and message number. A run must be split first.
 pub fn expired(delivery: &Bytes) -> Result<Bytes, DecodeError> {
     let Delivery { sequence, time_ms, entry } = Delivery::decode(delivery.clone())?;
     let entry = match entry {
         Some(Entry::Message(message) | Entry::Part(message)) => {
-            Some(Entry::Part(StoredMessage { headers: Vec::new(), body: Bytes::new(), ..message }))
+            Some(Entry::Part(StoredMessage { headers: Vec::new(), body: Bytes::new(), id: String::new(), ..message }))
         }
+        Some(Entry::Run(_)) => return Err(decode_error("a run that was not split")),
         other => other,
     };
     Ok(Delivery { sequence, time_ms, entry }.encode_to_vec().into())
@@ -205,20 +234,26 @@ pub fn time_ms_of(delivery: &[u8]) -> Result<u64, DecodeError> {
     Ok(Delivery::decode(split_after_sequence_and_time(delivery).0)?.time_ms)
 }
 
-/// Returns the slice of a chunk that holds the entries with the indexes `wanted`, counted from 0.
-pub fn cut_chunk(chunk: &Bytes, wanted: Range<usize>) -> Result<Bytes, DecodeError> {
-    let (mut at, mut begin) = (0, 0);
-    for entry in 0..wanted.end {
-        if entry == wanted.start {
-            begin = at;
+/// Returns the part of a chunk that has the sequences `wanted`. The chunk's entries must be consecutive, and begin with
+/// the sequence `first`. A run that is only partly wanted is split.
+pub fn cut_chunk(chunk: &Bytes, first: u64, wanted: Range<u64>) -> Result<Bytes, DecodeError> {
+    let mut cut = ChunkWriter::default();
+    let mut next = first;
+    for entry in chunk_entries(chunk) {
+        let entry = StoredDelivery { sequence: Sequence(next), at_ms: 0, bytes: chunk.slice_ref(entry?) };
+        let sequences = entry.sequences();
+        next = sequences.end;
+        if wanted.start <= sequences.start && sequences.end <= wanted.end {
+            cut.push(&entry.bytes);
+        } else {
+            entry.split(wanted.clone())?.iter().for_each(|single| cut.push(&single.bytes));
         }
-        at = entry_at(chunk, at)?.end;
     }
-    Ok(if wanted.is_empty() { Bytes::new() } else { chunk.slice(begin..at) })
+    Ok(cut.finish())
 }
 
 #[allow(deprecated, reason = "prost has no other way for a message that is written by hand")]
-fn decode_error(why: &'static str) -> DecodeError {
+pub(crate) fn decode_error(why: &'static str) -> DecodeError {
     DecodeError::new(why)
 }
 
@@ -425,10 +460,10 @@ mod tests {
             chunk_entries(chunk).map(|entry| sequence_of(entry.unwrap()).unwrap()).collect()
         };
         assert_eq!(sequences(&chunk), [0, 1, 2, 3]);
-        assert_eq!(sequences(&cut_chunk(&chunk, 1..3).unwrap()), [1, 2]);
-        assert_eq!(cut_chunk(&chunk, 0..4).unwrap(), chunk);
-        assert!(cut_chunk(&chunk, 2..2).unwrap().is_empty());
-        assert!(cut_chunk(&chunk, 2..5).is_err());
+        assert_eq!(sequences(&cut_chunk(&chunk, 0, 1..3).unwrap()), [1, 2]);
+        assert_eq!(cut_chunk(&chunk, 0, 0..4).unwrap(), chunk);
+        assert!(cut_chunk(&chunk, 0, 2..2).unwrap().is_empty());
+        assert!(cut_chunk(&chunk.slice(..chunk.len() - 1), 0, 2..4).is_err());
         let lengths = plain.deliveries.iter().map(|delivery| entry_bytes(delivery.encoded_len()));
         assert_eq!(lengths.sum::<usize>(), chunk.len());
     }

@@ -13,5 +13,8 @@ pub const BASE_LEVEL: u32 = 14;
 /// The level that a client needs to read rooms with keyrings, whose publishers sign several messages at once.
 pub const CLIENT_LEVEL: u32 = 14;
 
+/// The level that a client needs to read messages with envelopes, and that a cluster needs to store them.
+pub const ENVELOPES_LEVEL: u32 = 15;
+
 /// The newest feature level that this version knows. The SDKs need a cluster at this level.
 pub const FEATURE_LEVEL: u32 = 15;

@@ -9,6 +9,7 @@
 //! - [`code`]: the [`ErrorCode`](code::ErrorCode) with its gRPC status, retry rule and outcome; [`reason`]: the causes
 //!   of errors;
 //! - [`delivery`]: batches of entries that stay encoded on their way to the subscribers;
+//! - [`run`]: the hash tree and the record of a run; [`envelope`]: what nodes see of an encrypted message;
 //! - [`request`]: the headers of requests and replies, and which subscribers receive each message;
 //! - `restore`: the signed notice of a restore;
 //! - [`segment_id`]: the ids of message files;
@@ -23,6 +24,7 @@ pub mod code;
 pub mod delivery;
 #[doc(hidden)]
 pub mod ended;
+pub mod envelope;
 pub mod feature;
 #[doc(hidden)]
 pub mod fields;
@@ -41,6 +43,7 @@ pub mod reason;
 pub mod request;
 #[cfg(feature = "restore")]
 pub mod restore;
+pub mod run;
 pub mod segment_id;
 pub mod signed;
 pub mod state;

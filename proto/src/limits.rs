@@ -4,8 +4,17 @@ use std::time::Duration;
 
 /// Maximum size of a message body.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of bytes that encryption adds to a message body. They do not count towards the limit of the body.
-pub const SEAL_BYTES_MAX: usize = 4 << 10;
+/// Maximum number of bytes that encryption adds to a message body, including the headers and the id in its envelope. They
+/// do not count towards the limit of the body.
+pub const SEAL_BYTES_MAX: usize = 24 << 10;
+/// Maximum number of messages in a run. The signature is then a small part of the work.
+pub const RUN_MESSAGES_MAX: usize = 64;
+/// Maximum size of the record of a run. A node hashes all of it to deliver one of its messages alone.
+pub const RUN_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of the head in the record of a run. Each message gets a copy of it when the record is split.
+pub const RUN_HEAD_BYTES_MAX: usize = 2 << 10;
+/// Number of characters of a failure's reason that are kept.
+pub const REASON_CHARS_MAX: usize = 200;
 /// Size of each part of an uploaded file before encryption; the last part may be shorter.
 pub const FILE_PART_BYTES: usize = 256 << 10;
 /// Time after the last part or renewal of an unfinished upload at which the nodes delete its parts.
@@ -160,6 +169,8 @@ pub const PRODUCER_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
 /// Maximum length of a message id, in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
+/// Maximum length of the id that a reader gets, which may end in the number of a batch's line.
+pub const SHOWN_ID_BYTES_MAX: usize = MESSAGE_ID_BYTES_MAX + " line 4294967295".len();
 /// Time for which a room remembers a message id, unless it has chosen a shorter id window.
 pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Shortest id window that a room can choose. It outlasts the default timeout of a call and the default ack wait of a

@@ -6,9 +6,9 @@ use prost::Message;
 
 use crate::fields::{invalid, require, require_at_most};
 use crate::limits::{
-    BODY_BYTES_MAX, DEVICE_BUNDLE_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX,
-    HEADERS_MAX, LOCK_TTL_MAX, LOCK_TTL_MIN, MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN,
-    STATE_VALUE_BYTES_MAX,
+    DEVICE_BUNDLE_BYTES_MAX, HEADER_NAME_BYTES_MAX, HEADER_VALUE_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX,
+    LOCK_TTL_MAX, LOCK_TTL_MIN, MESSAGE_ID_BYTES_MAX, MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, SEAL_BYTES_MAX,
+    SHOWN_ID_BYTES_MAX, STATE_VALUE_BYTES_MAX,
 };
 use crate::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, SEAL_BYTES};
 use crate::timetable::TIME_MS_MAX;
@@ -65,7 +65,8 @@ pub fn check_write(request: &WriteStateRequest) -> Result<(), Reject> {
 
 fn check_sizes(what: &str, content: &StateContent, terms: &StateTerms) -> Result<(), Reject> {
     let seal = if terms.keyring_id.is_empty() { 0 } else { SEAL_BYTES };
-    let found = content.body.len().saturating_sub(seal);
+    let envelope = if terms.has_envelope { SEAL_BYTES_MAX } else { 0 };
+    let found = content.body.len().saturating_sub(seal + envelope);
     require(found <= STATE_VALUE_BYTES_MAX, || {
         invalid(format!(
             "{what}: its {found} bytes exceed the limit of {} KiB; store large data as a file, and its id here",
@@ -83,9 +84,10 @@ fn check_sizes(what: &str, content: &StateContent, terms: &StateTerms) -> Result
 }
 
 fn check_ttl(what: &str, kind: StateKind, terms: &StateTerms) -> Result<(), Reject> {
-    require(terms.timetable.is_none() && terms.headers.is_empty(), || {
-        invalid(format!("{what}: only a schedule has times and headers"))
-    })?;
+    require(
+        terms.timetable.is_none() && terms.headers.is_empty() && terms.id.is_empty() && !terms.has_envelope,
+        || invalid(format!("{what}: only a schedule has times and headers")),
+    )?;
     let ttl = Duration::from_millis(terms.ttl_ms);
     require(kind != StateKind::Lock || (LOCK_TTL_MIN..=LOCK_TTL_MAX).contains(&ttl), || {
         invalid(format!("{what}: found a time to live of {ttl:?}, expected {LOCK_TTL_MIN:?} to {LOCK_TTL_MAX:?}"))
@@ -102,8 +104,8 @@ fn check_schedule(what: &str, terms: &StateTerms) -> Result<(), Reject> {
     if let Some(header) = terms.headers.iter().find(|header| reserved.contains(&&*header.name)) {
         return Err(invalid(format!("{what}: the nodes set the header {}; leave it out", header.name)));
     }
-    let message = OutgoingMessage { headers: terms.headers.clone(), ..OutgoingMessage::default() };
-    find_size_violation(&message, BODY_BYTES_MAX).map_or(Ok(()), Err)
+    require_at_most(terms.id.len(), SHOWN_ID_BYTES_MAX, "bytes of an id")?;
+    find_headers_violation(&terms.headers).map_or(Ok(()), Err)
 }
 
 /// Validates the fields of a message id, by which a room recognises duplicates.
@@ -123,22 +125,31 @@ pub fn check_id(id: &MessageId) -> Result<(), Reject> {
         ))
     })?;
     require(id.batch_size == 0 || id.alias.is_empty(), || invalid("message id: a batch takes no alias; leave it out"))?;
+    require(id.readable_hashes.len() <= 2 && id.readable_hashes.iter().all(|hash| hash.len() == 16), || {
+        invalid("message id: expected at most two readable_hashes, of 16 bytes each")
+    })?;
     require_at_most(id.alias.len(), MESSAGE_ID_BYTES_MAX, "bytes of an id's alias")
 }
 
 /// Returns the rejection for a message whose body or headers violate the limits, or `None` if it is valid. `body_max` is
 /// the maximum size of its body in bytes.
 pub fn find_size_violation(message: &OutgoingMessage, body_max: usize) -> Option<Reject> {
-    let headers = &message.headers;
+    find_excess("bytes of body", message.body.len(), body_max)
+        .or_else(|| find_headers_violation(&message.headers))
+        .or_else(|| find_excess("bytes of original_id", message.original_id.len(), SHOWN_ID_BYTES_MAX))
+}
+
+/// Returns the rejection for the headers of a message if they violate the limits.
+pub fn find_headers_violation(headers: &[Header]) -> Option<Reject> {
     let bytes = headers.iter().map(|header| header.name.len() + header.value.len()).sum();
-    let too_many = |what: &str, found: usize, most: usize| {
-        (found > most)
-            .then(|| invalid(format!("message: found {found} {what}, at most {most} are allowed; make it smaller")))
-    };
-    too_many("bytes of body", message.body.len(), body_max)
-        .or_else(|| too_many("headers", headers.len(), HEADERS_MAX))
+    find_excess("headers", headers.len(), HEADERS_MAX)
         .or_else(|| headers.iter().enumerate().find_map(|(at, header)| find_header_violation(at, header)))
-        .or_else(|| too_many("bytes of headers", bytes, HEADERS_BYTES_MAX))
+        .or_else(|| find_excess("bytes of headers", bytes, HEADERS_BYTES_MAX))
+}
+
+fn find_excess(what: &str, found: usize, most: usize) -> Option<Reject> {
+    (found > most)
+        .then(|| invalid(format!("message: found {found} {what}, at most {most} are allowed; make it smaller")))
 }
 
 fn find_header_violation(at: usize, header: &Header) -> Option<Reject> {

@@ -63,3 +63,4 @@ pub use identity::Identity;
 pub use replica::AppliedEntry;
 pub use segment::TimelineError;
 pub use store::{RaftTiming, Store, StoreConfig};
+pub use timeline::Runs;

@@ -9,13 +9,23 @@ use unibus_proto::position::Sequence;
 
 use crate::env::Env;
 use crate::group::Group;
+use crate::mutants;
 use crate::segment::TimelineError;
 
 /// Maximum number of entries that one read returns from a part of a timeline with gaps. Looking for gaps blocks `apply`.
 const ENTRIES_AMONG_GAPS_MAX: u64 = 4_096;
 
+/// The form in which a read returns the messages of runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Runs {
+    /// Each message is an entry of its own.
+    Split,
+    /// A run is one entry if the read covers all its messages, and none of them is erased.
+    Whole,
+}
+
 impl<E: Env> Group<E> {
-    /// Reads a room's stored deliveries, starting at the sequence `from`. Returns at most `count_max` deliveries and
+    /// Reads a room's stored deliveries, starting at the sequence `from`. Returns at most `count_max` sequences and
     /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
     /// sequence.
     ///
@@ -28,10 +38,11 @@ impl<E: Env> Group<E> {
         from: Sequence,
         bytes_max: usize,
         count_max: usize,
+        runs: Runs,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
         let mut plan = self.plan_read(room, from, count_max)?;
         loop {
-            let read = self.read_around_gaps(room, &plan, bytes_max).await;
+            let read = self.read_around_gaps(room, &plan, bytes_max, runs).await;
             if read.as_ref().is_ok_and(|found| !found.is_empty() || plan.range.is_empty()) {
                 return read;
             }
@@ -66,6 +77,7 @@ impl<E: Env> Group<E> {
         room: RoomId,
         plan: &ReadPlan,
         bytes_max: usize,
+        runs: Runs,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
         let mut found = Vec::new();
         let mut bytes_left = bytes_max;
@@ -84,7 +96,7 @@ impl<E: Env> Group<E> {
                 }
                 None => {
                     let end = gaps.peek().map_or(plan.range.end, |(gap, _)| gap.start);
-                    (end, self.read_stored(room, next..end, bytes_left).await?)
+                    (end, self.read_stored(room, next..end, bytes_left, runs).await?)
                 }
             };
             found.reserve(piece.len());
@@ -93,7 +105,7 @@ impl<E: Env> Group<E> {
                     return Ok(found);
                 }
                 bytes_left = bytes_left.saturating_sub(delivery.bytes.len());
-                next += 1;
+                next = delivery.sequences().end;
                 found.push(delivery);
             }
             if next < end {
@@ -109,6 +121,7 @@ impl<E: Env> Group<E> {
         room: RoomId,
         range: Range<u64>,
         bytes_max: usize,
+        runs: Runs,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
         let segments = &self.0.replica.segments;
         // An erase passes from the rows to a pending file, and then into that file. Asking in this order misses none.
@@ -117,9 +130,30 @@ impl<E: Env> Group<E> {
         erased.extend(in_rows.into_iter().map(|(_, sequence)| sequence));
 
         let count = (range.end - range.start) as usize;
-        let mut deliveries = segments.read_mended(room, Sequence(range.start), bytes_max, count).await?;
-        for delivery in deliveries.iter_mut().filter(|delivery| erased.contains(&delivery.sequence.0)) {
-            delivery.bytes = expired(&delivery.bytes).map_err(|error| TimelineError::Corrupt(error.to_string()))?;
+        let records = segments.read_mended(room, Sequence(range.start), bytes_max, count).await?;
+        let undecodable = |error: prost::DecodeError| TimelineError::Corrupt(error.to_string());
+        let mut deliveries = Vec::with_capacity(records.len());
+        let mut bytes = 0;
+        for record in records {
+            let all = record.sequences();
+            let is_covered = range.start <= all.start && all.end <= range.end;
+            let has_erased =
+                erased.range(all).next().is_some() && !(record.is_run() && mutants::is("erased-in-run-served"));
+            if is_covered && !has_erased && (runs == Runs::Whole || !record.is_run()) {
+                deliveries.push(record);
+                continue;
+            }
+            // Split messages are larger than their record, and the caller takes no more than `bytes_max`.
+            if bytes > bytes_max {
+                break;
+            }
+            for mut single in record.split(range.clone()).map_err(undecodable)? {
+                if has_erased && erased.contains(&single.sequence.0) {
+                    single.bytes = expired(&single.bytes).map_err(undecodable)?;
+                }
+                bytes += single.bytes.len();
+                deliveries.push(single);
+            }
         }
         Ok(deliveries)
     }

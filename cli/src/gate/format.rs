@@ -293,6 +293,8 @@ mod tests {
             headers: message.headers,
             body: message.body,
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         }
     }

@@ -107,6 +107,8 @@ mod tests {
             headers: vec![],
             body: "я".repeat(TEXT_CHARS_MAX + 5).into(),
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         };
         let first = render_message(&message, None, 0);

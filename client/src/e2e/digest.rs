@@ -4,7 +4,7 @@ use ring::{digest, hmac};
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::ContentDigest;
 
-use super::keyrings::keyring::derive_secret;
+use super::messages::kdf::derive_secret;
 use crate::headers::{TRACEPARENT, TRACESTATE};
 use crate::message::outgoing::Outgoing;
 use crate::{Client, Message, MessageId};

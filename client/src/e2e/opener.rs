@@ -4,17 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use prost::Message as _;
 use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::RoomId;
 use unibus_proto::subject::SubjectFilter;
-use unibus_proto::v1;
 
 use super::messages::Opened;
 use super::messages::ahead::ParallelDecryption;
 use super::sealer::Sealer;
 use crate::error::refusal::Refusal;
+use crate::message::seal::SealState;
 use crate::transport::warnings;
 use crate::{Error, ErrorCode, Item, Reason, Received, Situation};
 
@@ -236,6 +235,7 @@ impl Opener {
 fn looks_sealed(message: &Received) -> bool {
     /// The first two bytes of an encoded `SealedBody`: the protobuf tag and the length of its `session_id`.
     const SEALED_BODY_PREFIX: [u8; 2] = [0x0a, 32];
-    message.body.starts_with(&SEALED_BODY_PREFIX)
-        && v1::SealedBody::decode(message.body.clone()).is_ok_and(|sealed| !sealed.ciphertext.is_empty())
+    let may_be_sealed =
+        matches!(message.seal.0, SealState::InRecord(..)) || message.body.starts_with(&SEALED_BODY_PREFIX);
+    may_be_sealed && message.sealed_body().is_some_and(|sealed| !sealed.ciphertext.is_empty())
 }

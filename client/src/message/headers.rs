@@ -1,7 +1,6 @@
 //! The headers with which programs and people hold conversations in a room: threads, replies and reactions.
 //!
-//! They are a convention of clients, which nodes do not read. Like all headers they are not encrypted, but in
-//! an encrypted room a node cannot change them unnoticed.
+//! They are a convention of clients, which nodes do not read.
 //!
 //! ```
 //! use unibus_client::{Message, Received, headers};

@@ -11,8 +11,8 @@ use crate::{Error, ErrorCode};
 /// with `ID_REUSED`, unless the id [keeps the first](Self::keep_first). A room remembers an id for a day, unless it
 /// has chosen a shorter [id window](crate::RoomSettings::id_window).
 ///
-/// Ids of different users are independent, unless they are [room-wide](Self::room_wide). Nodes can read ids, also in
-/// encrypted rooms; readers do not get them.
+/// Ids of different users are independent, unless they are [room-wide](Self::room_wide). Readers get the id in
+/// [`Received::id`](crate::Received::id). In an encrypted room, nodes get only a keyed hash of it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MessageId(pub(crate) Box<v1::MessageId>, OnReuse);
 
@@ -69,6 +69,11 @@ impl MessageId {
         id.0.batch_index = index as u32;
         id.0.batch_size = size as u32;
         id
+    }
+
+    /// Returns this id with other fields for the nodes.
+    pub(crate) fn sent_as(&self, sent: v1::MessageId) -> Self {
+        Self(Box::new(sent), self.1)
     }
 
     pub(crate) fn check(&self) -> Result<(), Error> {

@@ -9,6 +9,7 @@ pub(crate) mod outgoing;
 pub(crate) mod position;
 pub(crate) mod publication;
 pub(crate) mod received;
+pub(crate) mod seal;
 
 use bytes::Bytes;
 use unibus_proto::limits::{
@@ -21,7 +22,7 @@ use crate::{Error, ErrorCode};
 /// An upper bound of the encoding overhead in a request, in bytes, for each message and each header.
 const ENCODING_OVERHEAD_BYTES: usize = 32;
 
-/// A message to publish: a body, and headers that are never encrypted.
+/// A message to publish: a body and headers. An encrypted room hides the body and the values of the headers from the nodes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Message {
     /// The headers, of at most 16 KiB in total.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use unibus_proto::envelope::is_readable;
 use unibus_proto::v1;
 
 use crate::{Ack, Error, Message, MessageId};
@@ -22,6 +23,10 @@ pub(crate) struct Outgoing {
     pub upload: Option<v1::Upload>,
     /// The sequence of the entry of a backup that this message copies; 0 = none.
     pub original_sequence: u64,
+    /// The id that readers got with that entry; empty = none.
+    pub original_id: String,
+    /// The position in the run whose record is the body; `None` if the body is the message's own.
+    pub run_position: Option<u32>,
     /// True if nothing waits for the acknowledgement, so that a node may defer it. Only ephemeral rooms do that.
     pub defers_ack: bool,
 }
@@ -38,6 +43,8 @@ impl From<Message> for Outgoing {
             reply_to,
             upload: None,
             original_sequence: 0,
+            original_id: String::new(),
+            run_position: None,
             defers_ack: false,
         }
     }
@@ -61,19 +68,34 @@ impl Outgoing {
     pub fn size(&self) -> usize {
         let reply_to = self.reply_to.as_deref().map_or(0, prost::Message::encoded_len);
         let upload = self.upload.as_ref().map_or(0, prost::Message::encoded_len);
-        self.message.size() + reply_to + upload + self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0))
+        let id = self.id.as_ref().map_or(0, |id| prost::Message::encoded_len(&*id.0));
+        self.message.size() + reply_to + upload + id + self.original_id.len()
     }
 
-    /// Returns a copy of the message with another body, usually the encrypted one. Its acknowledgement is not deferred.
-    pub fn with_body(&self, body: Vec<u8>) -> Self {
+    /// Returns whether encrypting the message in a stored room takes the room's naming key.
+    pub fn needs_naming_key(&self) -> bool {
+        self.id.is_some() || !self.message.headers.iter().all(is_readable)
+    }
+
+    /// Returns the plaintext of the message in an encrypted room.
+    pub fn envelope(&self) -> v1::Envelope {
+        let id = self.id.as_ref().map_or_else(|| self.original_id.clone(), |id| id.0.shown());
+        v1::Envelope { headers: self.message.headers.clone(), id, body: self.message.body.clone() }
+    }
+
+    /// Returns what is sent in place of this message: its encrypted `message`, and its hashed `id`. Its acknowledgement is
+    /// not deferred.
+    pub fn sealed_as(&self, message: Message, id: Option<MessageId>) -> Self {
         Self {
-            message: Message { headers: self.message.headers.clone(), body: body.into() },
-            id: self.id.clone(),
+            message,
+            id,
             ttl: self.ttl,
             traceparent: self.traceparent.clone(),
             reply_to: self.reply_to.clone(),
             upload: self.upload,
             original_sequence: self.original_sequence,
+            original_id: String::new(),
+            run_position: None,
             defers_ack: false,
         }
     }
@@ -90,6 +112,8 @@ impl Outgoing {
             reply_to: self.reply_to,
             upload: self.upload,
             original_sequence: self.original_sequence,
+            original_id: self.original_id,
+            run_position: self.run_position,
             ..self.message.into_wire()
         }
     }

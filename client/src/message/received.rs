@@ -1,12 +1,15 @@
 //! The items that a subscription delivers.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::{Blob, Header, RosterEntry, RosterEvent};
+use unibus_proto::v1::{Blob, Header, RosterEntry, RosterEvent, SealedBody};
 
+use super::seal::{Seal, SealState};
 use crate::Error;
 use crate::error::refusal::Refusal;
 
@@ -46,7 +49,11 @@ pub struct Received {
     /// The number that the publisher gave this message, counting the messages under its producer id. It is unrelated to
     /// the room's sequence numbers.
     pub number: u64,
-    /// The headers, which are never encrypted.
+    /// The [id](crate::MessageId) that the publisher gave the message. In a batch, ` line NUMBER` follows it, counting from
+    /// 1. Ids of different users are independent, so use it together with [`user`](Self::user) as a key. Signed rooms
+    /// give no ids.
+    pub id: Option<String>,
+    /// The headers.
     pub headers: Vec<Header>,
     /// The message's payload. For a file, workers and subscriptions load the file's content.
     pub body: Bytes,
@@ -56,9 +63,21 @@ pub struct Received {
     /// True if the nodes have accepted the message as a copy from a backup whose headers name the original sender.
     #[doc(hidden)]
     pub restores_sender: bool,
+    /// What the SDK needs to decrypt the message, or to encrypt the reason of its failure.
+    #[doc(hidden)]
+    pub seal: Seal,
 }
 
 impl Received {
+    /// Returns the part of an undecrypted message that names its key. `None` if the message is not encrypted.
+    #[doc(hidden)]
+    pub fn sealed_body(&self) -> Option<Cow<'_, SealedBody>> {
+        match &self.seal.0 {
+            SealState::InRecord(record, _) => Some(Cow::Borrowed(&record.head)),
+            _ => SealedBody::decode(self.body.clone()).ok().map(Cow::Owned),
+        }
+    }
+
     /// Returns the sequence at which the message is checked against the roster. For an ephemeral message it is
     /// `u64::MAX`, so that the newest roster applies.
     pub(crate) fn roster_sequence(&self) -> u64 {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::{iter, slice};
 
 use unibus_macros::compiled_once;
+use unibus_proto::envelope::IdKind;
 use unibus_proto::id::GroupId;
 use unibus_proto::limits::BATCH_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
@@ -177,7 +178,13 @@ impl RoomPublisher {
     }
 
     /// Looks up message ids in the publisher's room.
-    pub(crate) async fn find_ids(&self, ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
+    pub(crate) async fn find_ids(&self, mut ids: Vec<MessageId>) -> Result<Vec<FoundId>, Error> {
+        if let Some(sealer) = &self.sealer {
+            ids.iter().try_for_each(MessageId::check)?;
+            self.publisher.require_message_id_support()?;
+            let names = sealer.naming_key().await?;
+            ids.iter_mut().for_each(|id| *id = names.key.hash_id(id, IdKind::Message));
+        }
         self.client.find_ids(self.room(), ids).await
     }
 }

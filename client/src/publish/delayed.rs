@@ -75,7 +75,7 @@ impl RoomPublisher {
     async fn put_delayed(&self, state: &RoomState, publication: Publication, due: Times) -> Answer {
         let _running = self.begin_call(1).await;
         let Publication { message, id, .. } = publication;
-        let (delayed, put) = state.prepare_delayed(When::of(due), message.body, id);
+        let (delayed, put) = state.prepare_delayed(When::of(due), message.body, id).await?;
         // A worker that delays a received message again passes on the headers of that message's schedule.
         let is_own = |header: &Header| ![SCHEDULE_HEADER, DUE_HEADER, MISSED_HEADER].contains(&&*header.name);
         let headers = message.headers.into_iter().filter(is_own);

@@ -55,7 +55,7 @@ impl WindowHandle {
     }
 
     async fn enqueue_knowing(&self, message: Outgoing, known_losses: Option<u64>) -> Result<Receipt, Error> {
-        let permits = self.acquire_permits(message.size()).await?;
+        let permits = self.acquire_permits(1, message.size()).await?;
         self.queue_with_permits(message, known_losses, permits)
     }
 
@@ -67,7 +67,7 @@ impl WindowHandle {
         ttl: Option<Duration>,
         traceparent: Option<Arc<str>>,
     ) -> Result<Receipt, Error> {
-        let permits = self.acquire_permits(size).await?;
+        let permits = Some(self.acquire_permits(1, size).await?);
         let (done, receipt) = Receipt::pending();
         let ttl_ms = ttl_ms(ttl);
         let queued =
@@ -76,8 +76,13 @@ impl WindowHandle {
         Ok(receipt)
     }
 
-    async fn acquire_permits(&self, size: usize) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
-        let count = self.count_permits.clone().acquire_owned().await.map_err(|_| publisher_ended_error())?;
+    async fn acquire_permits(
+        &self,
+        count: usize,
+        size: usize,
+    ) -> Result<(OwnedSemaphorePermit, OwnedSemaphorePermit), Error> {
+        let count =
+            self.count_permits.clone().acquire_many_owned(count as u32).await.map_err(|_| publisher_ended_error())?;
         let bytes =
             self.byte_permits.clone().acquire_many_owned(size as u32).await.map_err(|_| publisher_ended_error())?;
         Ok((count, bytes))
@@ -85,22 +90,12 @@ impl WindowHandle {
 
     fn queue_with_permits(
         &self,
-        mut message: Outgoing,
+        message: Outgoing,
         known_losses: Option<u64>,
         permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
     ) -> Result<Receipt, Error> {
-        let (done, receipt) = Receipt::pending();
-        let queued = QueuedMessage {
-            size: message.size(),
-            ttl_ms: ttl_ms(message.ttl),
-            traceparent: message.traceparent.take(),
-            known_losses,
-            defers_ack: message.defers_ack,
-            message: message.into_wire(),
-            done,
-            permits,
-        };
-        self.commands.send(Command::Push(queued))?;
+        let (queued, receipt) = to_queued(message.size(), message, known_losses);
+        self.commands.send(Command::Push(QueuedMessage { permits: Some(permits), ..queued }))?;
         Ok(receipt)
     }
 
@@ -110,6 +105,22 @@ impl WindowHandle {
         self.commands.send(Command::Flush(done))?;
         flushed.await.map_err(|_| publisher_ended_error())?
     }
+}
+
+/// Prepares a message of `size` bytes for the background task, without its permits.
+fn to_queued(size: usize, mut message: Outgoing, known_losses: Option<u64>) -> (QueuedMessage, Receipt) {
+    let (done, receipt) = Receipt::pending();
+    let queued = QueuedMessage {
+        size,
+        ttl_ms: ttl_ms(message.ttl),
+        traceparent: message.traceparent.take(),
+        known_losses,
+        defers_ack: message.defers_ack,
+        message: message.into_wire(),
+        done,
+        permits: None,
+    };
+    (queued, receipt)
 }
 
 /// Converts a time to live into the milliseconds of a request, in which 0 means no limit.
@@ -123,24 +134,39 @@ impl SealedFeed {
         Self { window, known_losses }
     }
 
-    /// Like [`WindowHandle::enqueue`].
-    pub async fn send(&self, message: Outgoing) -> Result<Receipt, Error> {
-        self.window.enqueue_knowing(message, Some(self.known_losses.load(Ordering::Relaxed))).await
+    fn known_losses(&self) -> Option<u64> {
+        Some(self.known_losses.load(Ordering::Relaxed))
+    }
+
+    /// Like [`WindowHandle::enqueue`], for all messages of a run. They reach the task together, so that one request can take
+    /// their record.
+    pub async fn send_run(&self, messages: Vec<Outgoing>) -> Result<Vec<Receipt>, Error> {
+        let count = messages.len();
+        let queue = |message: Outgoing| {
+            let record = if message.run_position.is_some() { message.message.body.len() } else { 0 };
+            to_queued(message.size() - record + record.div_ceil(count), message, self.known_losses())
+        };
+        let (mut queued, receipts): (Vec<_>, Vec<_>) = messages.into_iter().map(queue).unzip();
+        let permits = self.window.acquire_permits(count, queued.iter().map(|message| message.size).sum()).await?;
+        if let Some(last) = queued.last_mut() {
+            last.permits = Some(permits);
+        }
+        self.window.commands.send_all(queued.into_iter().map(Command::Push))?;
+        Ok(receipts)
     }
 }
 
 impl SendWindow for SealedFeed {
     fn enqueue(&self, message: Outgoing) -> BoxFuture<'_, Result<Receipt, Error>> {
-        Box::pin(self.send(message))
+        Box::pin(self.window.enqueue_knowing(message, self.known_losses()))
     }
 
     fn try_enqueue(&self, message: &Outgoing) -> Result<Option<Receipt>, Error> {
         let size = message.size();
         let window = &self.window;
-        let known_losses = Some(self.known_losses.load(Ordering::Relaxed));
         let count = window.count_permits.clone().try_acquire_owned().ok();
         let permits = count.zip(window.byte_permits.clone().try_acquire_many_owned(size as u32).ok());
-        permits.map(|permits| window.queue_with_permits(message.clone(), known_losses, permits)).transpose()
+        permits.map(|permits| window.queue_with_permits(message.clone(), self.known_losses(), permits)).transpose()
     }
 
     fn note_places_forgotten(&self) {

@@ -31,6 +31,8 @@ pub struct ImportedEntry<T> {
     pub original_sequence: u64,
     /// The message, or the part exactly as it was stored.
     pub content: T,
+    /// The id that readers got with the message.
+    pub id: Option<String>,
     /// The remaining time to live, if the entry expires.
     pub ttl: Option<Duration>,
     /// The upload to which the part belongs, or which the message completes.
@@ -67,7 +69,7 @@ impl Importer {
     ///
     /// ```no_run
     /// # async fn tour(importer: unibus_client::Importer) -> Result<(), Box<dyn std::error::Error>> {
-    /// let entry = unibus_client::ImportedEntry { original_sequence: 7, content: "one".into(), ttl: None, upload: None };
+    /// let entry = unibus_client::ImportedEntry { original_sequence: 7, content: "one".into(), id: None, ttl: None, upload: None };
     /// futures::future::try_join_all(importer.enqueue(vec![entry]).await?).await?;
     /// # Ok(())
     /// # }
@@ -76,6 +78,7 @@ impl Importer {
         let to_outgoing = |entry: ImportedEntry<Message>| {
             let mut outgoing = Outgoing::from(entry.content);
             outgoing.original_sequence = entry.original_sequence;
+            outgoing.original_id = entry.id.unwrap_or_default();
             outgoing.ttl = entry.ttl;
             outgoing.upload = entry.upload;
             outgoing
@@ -96,7 +99,7 @@ impl Importer {
     /// # }
     /// ```
     pub async fn enqueue_part(&self, part: ImportedEntry<Bytes>) -> Result<AckFuture, Error> {
-        let ImportedEntry { original_sequence, content, ttl, upload } = part;
+        let ImportedEntry { original_sequence, content, ttl, upload, .. } = part;
         let part =
             OutgoingMessage { body: content, part: true, upload, original_sequence, ..OutgoingMessage::default() };
         let size = part.encoded_len();

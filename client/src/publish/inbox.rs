@@ -37,8 +37,8 @@ pub(super) struct QueuedMessage {
     pub defers_ack: bool,
     pub done: oneshot::Sender<Result<Ack, Error>>,
     /// The semaphore permits that count this message against the limits on unanswered messages and bytes. They are
-    /// released when it is answered.
-    pub permits: (OwnedSemaphorePermit, OwnedSemaphorePermit),
+    /// released when it is answered. The last message of a run has those of the whole run.
+    pub permits: Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
 }
 
 /// A number of queued messages and a number of queued bytes at which a publisher's task acts. Reaching either one is
@@ -104,18 +104,25 @@ pub(super) fn inbox() -> (CommandSender, Inbox) {
 impl CommandSender {
     /// Queues a command, unless the task has ended.
     pub fn send(&self, command: Command) -> Result<(), Error> {
+        self.send_all([command])
+    }
+
+    /// Queues commands so that the task finds all of them at once.
+    pub fn send_all(&self, commands: impl IntoIterator<Item = Command>) -> Result<(), Error> {
         let mut queue = lock(&self.0);
         if queue.closed {
             return Err(publisher_ended_error());
         }
-        match &command {
-            Command::Push(push) => {
-                queue.messages += 1;
-                queue.bytes += push.size;
+        for command in commands {
+            match &command {
+                Command::Push(push) => {
+                    queue.messages += 1;
+                    queue.bytes += push.size;
+                }
+                Command::Flush(_) => queue.flushes += 1,
             }
-            Command::Flush(_) => queue.flushes += 1,
+            queue.commands.push_back(command);
         }
-        queue.commands.push_back(command);
         wake_if_threshold_reached(queue);
         Ok(())
     }
@@ -201,7 +208,7 @@ mod tests {
         let permits = Arc::new(Semaphore::new(2));
         let permit = || Arc::clone(&permits).try_acquire_owned().expect("enough");
         let done = oneshot::channel().0;
-        let permits = (permit(), permit());
+        let permits = Some((permit(), permit()));
         Command::Push(QueuedMessage {
             message: OutgoingMessage::default(),
             size,

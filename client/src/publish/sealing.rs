@@ -1,22 +1,24 @@
 //! The sealing stage: a task that encrypts the messages of one publisher in order, and encrypts them again if the room's
 //! readers changed, or the nodes lost the publisher's producer, before they were stored.
 //!
-//! With a keyring, the task sends each message at once, and those that already wait as a run if the readers allow it.
+//! With a keyring, the task sends each message at once, and those that already wait as a run.
 //! If keys travel in letters, it seals all waiting messages together, so that they share the writes to the key store.
 //!
 //! The messages of consecutive requests are sent at once, and acknowledged late. Those of concurrent requests are *paced*
 //! instead: the task waits for a nearby node's acknowledgement, and the messages that arrive meanwhile share a signature.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::mpsc;
+use unibus_proto::limits::{RUN_BYTES_MAX, RUN_HEAD_BYTES_MAX, RUN_MESSAGES_MAX};
 
 use super::feed::SealedFeed;
 use super::queue::{PendingMessage, SealingStage};
 use crate::e2e::{
-    KeyringSession, RUN_MESSAGES_MAX, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, SessionPlace,
+    KeyringSession, RoomNames, RoomSealer, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, SendWindow, SessionPlace,
     members_changed_error,
 };
 use crate::transport::{retries, trace};
@@ -25,9 +27,9 @@ use crate::{Ack, Error, ErrorCode, Publisher, Receipt, SharedPlatform};
 /// Number of messages that are encrypted in a row before the task passes arrived acknowledgements to the callers and
 /// takes new messages from its queue. With more than one run, the last run would stay short although messages wait.
 const SEAL_BATCH_SIZE: usize = RUN_MESSAGES_MAX;
-/// A run ends once its bodies have this many bytes. Its first message waits while the others are encrypted, and the
-/// signature is a negligible part of that much work.
-const RUN_BYTES_TARGET: usize = 256 << 10;
+/// Maximum size of the plaintexts of a run with several messages. The record has their headers twice, so it is then within its
+/// limit. The signature is a small part of that much work.
+const RUN_PLAINTEXT_BYTES_MAX: usize = (RUN_BYTES_MAX - RUN_HEAD_BYTES_MAX) / 2;
 /// Round-trip time up to which the messages of requests are paced. A longer wait would cost more than the signatures of
 /// a full run.
 const PACED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
@@ -47,6 +49,7 @@ impl SealingStage {
             waiting: VecDeque::new(),
             in_flight: VecDeque::new(),
             session: None,
+            names: None,
             stored_sealed_at: Duration::ZERO,
             paced_singles_left: 0,
         };
@@ -69,6 +72,9 @@ struct SealingTask {
     /// Encrypted messages that were sent and have no answer yet. All were encrypted in `session`.
     in_flight: VecDeque<InFlightMessage>,
     session: Option<KeyringSession>,
+    /// The room's naming key, once a message of `session` has needed it. All later runs state it, so that none overtakes a
+    /// message that the nodes refuse for its key.
+    names: Option<Arc<RoomNames>>,
     /// The monotonic time at which the last message that `session` has recorded as stored was encrypted.
     stored_sealed_at: Duration,
     /// Number of single messages of requests that are still paced.
@@ -142,8 +148,16 @@ impl SealingTask {
             self.replace_session(now_ms).await?;
         }
         if self.session.is_none() {
-            self.send_with_letters().await;
-            return Ok(());
+            return self.send_with_letters().await;
+        }
+        let is_needed = self.names.is_some() || self.waiting.front().is_some_and(|first| self.needs_naming_key(first));
+        if is_needed && !self.names.as_ref().is_some_and(|names| names.is_usable(self.platform.now())) {
+            // Messages under the new key could overtake those in flight, which nodes may still refuse.
+            self.await_answers().await;
+            if self.session.is_none() {
+                return Ok(());
+            }
+            self.names = Some(self.fetch_naming_key().await?);
         }
 
         let mut sealed_count = 0;
@@ -158,15 +172,31 @@ impl SealingTask {
         Ok(())
     }
 
+    fn needs_naming_key(&self, message: &PendingMessage) -> bool {
+        self.is_stored && message.plaintext.needs_naming_key()
+    }
+
+    async fn fetch_naming_key(&self) -> Result<Arc<RoomNames>, Error> {
+        retries::with_deadline(self.retries_end(), self.sealer.naming_key()).await
+    }
+
     /// Takes the waiting messages that form the next run.
     fn next_messages_to_seal_together(&mut self) -> Vec<PendingMessage> {
-        let mut messages = Vec::with_capacity(RUN_MESSAGES_MAX.min(self.waiting.len()));
+        let mut messages: Vec<PendingMessage> = Vec::with_capacity(RUN_MESSAGES_MAX.min(self.waiting.len()));
         let mut bytes = 0;
         while messages.len() < RUN_MESSAGES_MAX
-            && bytes < RUN_BYTES_TARGET
             && let Some(message) = self.next_message()
         {
-            bytes += message.plaintext.message.body.len();
+            let next = &message.plaintext;
+            bytes += next.size();
+            // A record has one time to live, and the nodes count the message of a file with its parts.
+            let joins = messages.first().map(|first| &first.plaintext).is_none_or(|first| {
+                bytes <= RUN_PLAINTEXT_BYTES_MAX && first.ttl == next.ttl && first.upload.or(next.upload).is_none()
+            });
+            if !joins || (self.names.is_none() && self.needs_naming_key(&message)) {
+                self.waiting.push_front(message);
+                break;
+            }
             messages.push(message);
         }
         messages
@@ -180,23 +210,22 @@ impl SealingTask {
             session.forget_stored();
         }
         let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
-        let sealed = self.sealer.seal(session, &plaintexts, now_ms);
+        let names = self.names.as_ref().map(|names| &names.key);
+        let (mut sealed, index) = session.seal(&self.platform, names, &plaintexts, now_ms);
         // The next session waits for the acknowledgements of this one.
         let may_defer_acks = session.is_usable(now_ms) && !is_paced;
+        for (sealed, plaintext) in sealed.iter_mut().zip(plaintexts) {
+            sealed.defers_ack = may_defer_acks && plaintext.defers_ack;
+        }
 
-        for (message, (mut sealed, place)) in messages.into_iter().zip(sealed) {
-            sealed.defers_ack = may_defer_acks && message.plaintext.defers_ack;
-            // An earlier message of the run may have failed since this one was taken.
-            let sent = match message.series.error() {
-                Some(error) => Err(error),
-                None => self.window.send(sealed).await,
-            };
-            match sent {
-                Ok(receipt) => {
-                    self.in_flight.push_back(InFlightMessage { message, receipt, place, sealed_at, is_paced })
+        match self.window.send_run(sealed).await {
+            Ok(receipts) => {
+                for (position, (message, receipt)) in (0..).zip(messages.into_iter().zip(receipts)) {
+                    let place = SessionPlace { index, position };
+                    self.in_flight.push_back(InFlightMessage { message, receipt, place, sealed_at, is_paced });
                 }
-                Err(error) => message.finish(Err(error)),
             }
+            Err(error) => messages.into_iter().for_each(|message| message.finish(Err(error.clone()))),
         }
     }
 
@@ -236,15 +265,20 @@ impl SealingTask {
     /// that sends its keys to each device separately, as a forward-secret room does.
     async fn replace_session(&mut self, now_ms: u64) -> Result<(), Error> {
         // Messages of the new session could overtake those in flight, which nodes may still refuse.
+        self.await_answers().await;
+        // A failure must not leave the previous session in place.
+        self.session = None;
+        self.names = None;
+        self.session =
+            retries::with_deadline(self.retries_end(), self.sealer.begin_session(self.is_stored, now_ms)).await?;
+        Ok(())
+    }
+
+    async fn await_answers(&mut self) {
         while let Some(oldest) = self.in_flight.front_mut() {
             let answer = (&mut oldest.receipt).await;
             self.handle_answer(answer).await;
         }
-        // A failure must not leave the previous session in place.
-        self.session = None;
-        self.session =
-            retries::with_deadline(self.retries_end(), self.sealer.begin_session(self.is_stored, now_ms)).await?;
-        Ok(())
     }
 
     /// Passes the nodes' answer to the caller of the oldest message in flight. If the nodes refused that message
@@ -275,6 +309,7 @@ impl SealingTask {
             && let Some(session) = self.session.take()
         {
             self.sealer.retire_session(session);
+            self.names.iter().for_each(|names| names.retire());
             self.window.note_places_forgotten();
         }
         refused.into_iter().rev().for_each(|message| self.waiting.push_front(message));
@@ -288,21 +323,29 @@ impl SealingTask {
         }
     }
 
-    async fn send_with_letters(&mut self) {
+    async fn send_with_letters(&mut self) -> Result<(), Error> {
+        let is_needed = self.waiting.iter().any(|message| self.needs_naming_key(message));
+        let names = if is_needed { Some(self.fetch_naming_key().await?) } else { None };
         let messages: Vec<PendingMessage> = std::iter::from_fn(|| self.next_message()).collect();
         if messages.is_empty() {
-            return;
+            return Ok(());
         }
         let plaintexts: Vec<_> = messages.iter().map(|message| &message.plaintext).collect();
         let mut acks = vec![None; messages.len()];
-        let result = self.sealer.publish_with_letters(&self.window, &plaintexts, &mut acks).await;
-        for (message, ack) in messages.into_iter().zip(acks) {
+        let key = names.as_ref().map(|names| &names.key);
+        let result = self.sealer.publish_with_letters(&self.window, key, &plaintexts, &mut acks).await;
+        for (mut message, ack) in messages.into_iter().zip(acks) {
             match (ack, &result) {
                 (Some(ack), _) => message.finish(Ok(ack)),
                 (None, Err(error)) => message.finish(Err(error.clone())),
-                // The room has switched to keyrings.
-                (None, Ok(())) => self.waiting.push_back(message),
+                // The room has switched to keyrings, or may have another naming key.
+                (None, Ok(())) => {
+                    names.iter().for_each(|names| names.retire());
+                    message.refusals += 1;
+                    self.waiting.push_back(message);
+                }
             }
         }
+        Ok(())
     }
 }

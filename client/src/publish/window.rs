@@ -195,19 +195,35 @@ impl Window {
         let waiting = |number: &u64| self.slots[(number - self.first) as usize].result.is_none();
         let start = (self.next_to_send..self.end_number()).find(waiting).unwrap_or(self.end_number());
         let (mut end, mut bytes) = (start, 0);
+        let mut before_record = (start, end, bytes);
         while end < self.end_number() && waiting(&end) {
             if end > start && self.ttl_changes_at(end) {
                 break;
             }
             let size = self.slots[(end - self.first) as usize].push.size;
             let full = (end - start) as usize == BATCH_MESSAGES_MAX;
-            if full || (end > start && (bytes >= REQUEST_BYTES_TARGET || bytes + size > BATCH_BYTES_MAX)) {
-                break;
+            let is_large = bytes >= REQUEST_BYTES_TARGET || bytes + size > BATCH_BYTES_MAX;
+            if end > start && !self.continues_record(end) {
+                before_record = (start, end, bytes);
+                if is_large {
+                    break;
+                }
+            }
+            if full {
+                // The nodes would split a record of which a request names only some messages.
+                return before_record;
             }
             bytes += size;
             end += 1;
         }
         (start, end, bytes)
+    }
+
+    /// Returns whether the message `number` belongs to the same record as the one before it.
+    fn continues_record(&self, number: u64) -> bool {
+        let index = (number - self.first) as usize;
+        let [before, message] = [index - 1, index].map(|index| &self.slots[index].push.message);
+        message.run_position.is_some() && message.body.as_ptr() == before.body.as_ptr()
     }
 
     /// Returns whether the message `number` has another time to live than the one before it. A request has one time to
@@ -269,8 +285,10 @@ impl Window {
         let (start, end, bytes) = self.next_batch_extent();
         let messages = (end - start) as usize;
         let is_small = messages < min_content.messages && bytes < min_content.bytes;
-        // No later message can join a request that ends at another time to live.
-        if messages == 0 || (is_small && !self.ttl_changes_at(end)) {
+        // No later message can join a request that ends at another time to live, or before a record that does not fit.
+        let precedes_record =
+            || self.slots.get((end - self.first) as usize).is_some_and(|slot| slot.push.message.run_position.is_some());
+        if messages == 0 || (is_small && !self.ttl_changes_at(end) && !precedes_record()) {
             return Err(FlushThreshold {
                 messages: min_content.messages - messages,
                 bytes: min_content.bytes.saturating_sub(bytes),
@@ -284,10 +302,16 @@ impl Window {
             trace::distinct_traceparents(self.slots.range(range.clone()).map(|slot| &slot.push.traceparent));
         let ttl_ms = self.slots[range.start].push.ttl_ms;
         let (mut messages, mut resent) = (Vec::with_capacity(range.len()), 0);
-        for slot in self.slots.range_mut(range) {
+        for (number, index) in (start..).zip(range) {
+            let has_record_before = number > start && self.continues_record(number);
+            let slot = &mut self.slots[index];
             resent += usize::from(slot.attempts > 0);
             slot.attempts += 1;
-            messages.push(slot.push.message.clone());
+            let mut message = slot.push.message.clone();
+            if has_record_before {
+                message.body.clear();
+            }
+            messages.push(message);
         }
         self.next_to_send = end;
         self.linger = None;

@@ -48,7 +48,7 @@ impl Seen {
             delivery::Entry::Message(message) => (message, EntryKind::Message),
             delivery::Entry::Part(part) if part.body.is_empty() => (part, EntryKind::ErasedOrExpired),
             delivery::Entry::Part(part) => (part, EntryKind::Part),
-            delivery::Entry::Roster(_) => return None,
+            delivery::Entry::Roster(_) | delivery::Entry::Run(_) => return None,
         };
         let producer = ProducerId::from_bytes(&message.producer_id).ok()?;
         let sequence = Sequence(delivery.sequence);
@@ -92,9 +92,11 @@ impl Client {
                 device: DeviceId::from_bytes(&message.device_id).map_err(malformed_error)?,
                 producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed_error)?,
                 number: message.number,
+                id: Some(message.id).filter(|id| !id.is_empty()),
                 headers: message.headers,
                 body: message.body,
                 loaded_file: None,
+                seal: Default::default(),
                 restores_sender: message.original.is_some_and(|original| original.restores_sender),
             });
         }

@@ -10,6 +10,7 @@ use crate::{Client, Error};
 unary!(read audience_get, "KeyringService/GetAudience", v1::GetAudienceRequest, v1::GetAudienceResponse);
 unary!(keyring_put, "KeyringService/PutKeyring", v1::PutKeyringRequest, v1::PutKeyringResponse);
 unary!(read keyring_get, "KeyringService/GetKeyring", v1::GetKeyringRequest, v1::GetKeyringResponse);
+unary!(read naming_key_get, "KeyringService/GetNamingKey", v1::GetNamingKeyRequest, v1::GetNamingKeyResponse);
 unary!(read keyrings_list, "KeyringService/ListKeyrings", v1::ListKeyringsRequest, v1::ListKeyringsResponse);
 unary!(wraps_add, "KeyringService/AddWraps", v1::AddWrapsRequest, v1::AddWrapsResponse);
 
@@ -33,6 +34,12 @@ impl Client {
     #[doc(hidden)]
     pub async fn keyring(&self, request: v1::GetKeyringRequest) -> Result<v1::GetKeyringResponse, Error> {
         self.core.keyring_get(&self.core.target(Target::Any), request).await
+    }
+
+    /// Fetches a room's naming keyring, with its wraps for this device. Nothing is verified.
+    #[doc(hidden)]
+    pub async fn naming_keyring(&self, request: v1::GetNamingKeyRequest) -> Result<v1::GetNamingKeyResponse, Error> {
+        self.core.naming_key_get(&self.core.target(Target::Any), request).await
     }
 
     /// Fetches one page of a room's keyrings, with their wraps (encrypted copies of the secret) for this device.

@@ -111,12 +111,23 @@ pub struct RoomSettings {
     /// Whether a new room is created without the spare admin: the root's user, who by default is a second admin of new
     /// rooms and can read them. It has no effect on an existing room.
     pub private: bool,
+    /// Whether a new encrypted room is the copy of one that remembers ids which were stored readable.
+    #[doc(hidden)]
+    pub has_readable_ids: bool,
 }
 
 impl RoomSettings {
     /// The default settings with this policy.
     pub fn new(policy: RoomPolicy) -> Self {
-        Self { policy, until_acked: None, keyrings: None, guests: None, id_window: None, private: false }
+        Self {
+            policy,
+            until_acked: None,
+            keyrings: None,
+            guests: None,
+            id_window: None,
+            private: false,
+            has_readable_ids: false,
+        }
     }
 
     /// Sets whether the room is a work queue. See [`until_acked`](Self#structfield.until_acked).
@@ -241,6 +252,7 @@ impl Client {
             keyrings: keyrings.or(policy.encrypt.then_some(true)),
             guests,
             id_window_ms: settings.id_window_ms(),
+            hides_ids: policy.encrypt && !settings.has_readable_ids,
             spare_admin: (private || spare.is_some()).then_some(!private),
             subject: subject.as_str().into(),
             ..RosterEvent::default()

@@ -4,29 +4,40 @@
 //! repeat then still finds the waiting message under its name.
 
 use bytes::Bytes;
-use unibus_proto::signed::sha256;
+use unibus_macros::compiled_once;
+use unibus_proto::envelope::IdKind;
 use unibus_proto::v1::StateKind;
 
 use super::{RoomState, StateError, When, Write, Written};
 use crate::e2e::digest::hash_messages;
 use crate::transport::platform::random;
-use crate::{Comparison, Delayed, Message, MessageId};
+use crate::{Comparison, Delayed, Error, Message, MessageId};
 
+#[compiled_once]
 impl RoomState {
     /// Prepares the put of a delayed message, and returns it with the message's name. The due time is still 0.
     /// Programs publish with a [delay](crate::Publication::with_delay) instead.
     #[doc(hidden)]
-    pub fn prepare_delayed(&self, when: When, body: Bytes, id: Option<MessageId>) -> (Delayed, Write) {
-        let tag = id.as_ref().map_or_else(|| random(&self.core().platform), |id| self.tag_of(id));
+    pub async fn prepare_delayed(
+        &self,
+        when: When,
+        body: Bytes,
+        id: Option<MessageId>,
+    ) -> Result<(Delayed, Write), Error> {
+        let tag = match (&id, self.inner.seals.as_ref().filter(|seals| seals.is_encrypted())) {
+            (None, _) => random(&self.core().platform),
+            (Some(id), None) => self.unkeyed_tag_of(id),
+            (Some(id), Some(seals)) => seals.naming_key().await.map_err(Error::without_effect)?.key.delayed_tag(id),
+        };
         let delayed = Delayed { due_ms: 0, tag };
         let put = self.schedule(&delayed.name(), when, body);
-        (delayed, id.into_iter().fold(put, Write::named_by_id))
+        Ok((delayed, id.into_iter().fold(put, Write::named_by_id)))
     }
 
-    /// Returns the part of a delayed message's name that stands for `id`, and for its user unless it is room-wide.
-    fn tag_of(&self, id: &MessageId) -> [u8; 8] {
-        let scope = if id.0.room_wide { "" } else { self.inner.client.identity().handle.as_str() };
-        *sha256(format!("{scope}\0{}", id.0.text).as_bytes()).first_chunk().expect("a hash has 32 bytes")
+    /// Returns the part of a delayed message's name that stands for `id` in a plaintext room.
+    pub(super) fn unkeyed_tag_of(&self, id: &MessageId) -> [u8; 8] {
+        let hash = id.0.stored_hash(self.inner.client.identity().handle.as_str(), IdKind::Message, &id.0.text);
+        *hash.first_chunk().expect("a hash is longer")
     }
 
     /// Answers the repeat of a delayed message whose id the room has forgotten, by comparing it with the message that

@@ -285,7 +285,7 @@ impl RoomState {
 
     /// Verifies and decrypts an entry. `oldest_allowed_version` is the oldest version of a key's value that this device
     /// accepts: an older value is refused as a rollback.
-    async fn open_entry(&self, stored: StateEntry, oldest_allowed_version: ValueRank) -> Result<Entry, Error> {
+    async fn open_entry(&self, mut stored: StateEntry, oldest_allowed_version: ValueRank) -> Result<Entry, Error> {
         let body = stored.content.as_ref().map(|content| content.body.clone()).unwrap_or_default();
         let is_bare_lock = stored.kind() == StateKind::Lock && body.is_empty();
         let Some(seals) = self.inner.seals.as_ref().filter(|_| !is_bare_lock) else {
@@ -299,7 +299,7 @@ impl RoomState {
             return Ok(Entry::new(self.subject(), stored, Ok(body)));
         };
 
-        let mut value = seals.open(&stored).await?;
+        let mut value = seals.open(&mut stored).await?;
         if let Some(terms) = stored.terms().filter(|_| value.is_ok() && stored.kind() == StateKind::Key) {
             let rank = stored.content.as_ref().map(ValueRank::of).unwrap_or_default();
             if rank < oldest_allowed_version {

@@ -70,7 +70,7 @@ impl RoomState {
     /// Fails unless this device could read and verify that schedule.
     pub(super) fn prepare_schedule_copy(&self, schedule: &Entry) -> Result<Write, StateError> {
         let body = schedule.value()?.clone();
-        Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).with_stored_headers(schedule.headers()))
+        Ok(self.schedule(&schedule.name, absolute_times(schedule)?, body).with_labels_of(&schedule.stored))
     }
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use unibus_host::warning::WarningCode;
+use unibus_proto::envelope::{IdKind, is_readable};
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
-    ContentMatch, Fence, Header, StateContent, StateKind, StateTerms, WriteOutcome, WriteStateRequest,
+    ContentMatch, Fence, Header, StateContent, StateEntry, StateKind, StateTerms, WriteOutcome, WriteStateRequest,
     WriteStateResponse,
 };
 use unibus_proto::validate::check_write;
@@ -20,7 +21,7 @@ use crate::e2e::ValueRank;
 use crate::e2e::digest::{Digester, hash_messages};
 use crate::message::publication::millis_rounded_up;
 use crate::rpc::verdict::reused_id_error;
-use crate::{Comparison, Error, ErrorCode, Message, MessageId};
+use crate::{Comparison, Delayed, Error, ErrorCode, Message, MessageId};
 
 /// A write of a key, a lock or a schedule, which is sent when it is awaited. The SDK retries it at other nodes, and it
 /// is applied at most once.
@@ -116,9 +117,11 @@ impl Write {
         self.keep_expiry()
     }
 
-    /// Sets headers that were copied from a stored schedule, without checking them again.
-    pub(super) fn with_stored_headers(mut self, headers: &[Header]) -> Self {
-        self.terms.headers = headers.to_vec();
+    /// Takes the headers and the id of its messages from a stored schedule, without checking them again.
+    pub(super) fn with_labels_of(mut self, stored: &StateEntry) -> Self {
+        let terms = stored.terms().cloned().unwrap_or_default();
+        self.terms.headers = terms.headers;
+        self.terms.id = terms.id;
         self
     }
 
@@ -143,7 +146,8 @@ impl Write {
     }
 
     /// Gives the put of a delayed message the id from which its name was derived. It never replaces a waiting message.
-    pub(super) fn named_by_id(self, id: MessageId) -> Self {
+    pub(super) fn named_by_id(mut self, id: MessageId) -> Self {
+        self.terms.id = id.0.shown();
         Self { is_named_by_id: true, ..self.id(id).if_absent() }
     }
 
@@ -166,7 +170,12 @@ impl Write {
         let digester = if self.state.is_encrypted() { Digester::secret(client, room) } else { Digester::Public };
         let message = Message { headers: self.terms.headers.clone(), body: self.body.clone().unwrap_or_default() };
         let times = self.terms.timetable.as_ref().map(stable_description).unwrap_or_default();
-        let hash = hash_messages(&[self.request.name.clone().into(), times.into(), message]);
+        // The name of a delayed message depends on the naming key, which the digest of a repeat must not.
+        let name = match self.is_named_by_id {
+            true => Delayed { due_ms: 0, tag: self.state.unkeyed_tag_of(&id) }.name(),
+            false => self.request.name.clone(),
+        };
+        let hash = hash_messages(&[name.into(), times.into(), message]);
         self.request.id = Some(digester.attach(id, &hash).0);
     }
 
@@ -250,21 +259,31 @@ impl Write {
         let takes_ttl_from_nodes = request.keep_expiry && terms.ttl_ms == 0;
         while core.platform.now() < ends {
             let renewals = seals.renewals();
+            let names = match seals.is_encrypted() && (id.is_some() || !terms.headers.iter().all(is_readable)) {
+                true => Some(Box::pin(seals.naming_key()).await.map_err(Error::without_effect)?),
+                false => None,
+            };
             let attempt = async {
-                let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone())).await;
+                let key = names.as_ref().map(|names| &names.key);
+                let sealed = Box::pin(seals.seal(kind, &request.name, terms.clone(), body.clone(), key)).await;
                 let content = sealed.map_err(Error::without_effect)?;
                 let rank = ValueRank::of(&content);
-                let request = WriteStateRequest { content: Some(content), ..request.clone() };
+                let mut request = WriteStateRequest { content: Some(content), ..request.clone() };
+                if let Some((key, id)) = key.zip(id.as_ref()) {
+                    let digest = request.id.as_ref().and_then(|sent| sent.digest);
+                    request.id.insert(key.hash_id(id, IdKind::Schedule).0).digest = digest;
+                }
                 Ok::<_, Error>((state.send_with_id(request, id.as_ref()).await?, rank))
             };
             match attempt.await {
                 // Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
-                Err(error) if error.code == ErrorCode::EpochStale => match seals.renew(&terms, renewals).await {
-                    Err(error) if error.code != ErrorCode::EpochStale => {
-                        return Err(error.without_effect());
+                Err(error) if error.code == ErrorCode::EpochStale => {
+                    names.iter().for_each(|names| names.retire());
+                    match seals.renew(&terms, renewals).await {
+                        Err(error) if error.code != ErrorCode::EpochStale => return Err(error.without_effect()),
+                        _ => {}
                     }
-                    _ => {}
-                },
+                }
                 Ok((answer, _)) if answer.outcome() == WriteOutcome::BasisStale => {
                     terms.basis = answer.position;
                     if takes_ttl_from_nodes {
@@ -318,7 +337,7 @@ impl RoomState {
         }
 
         // Without a digest, the nodes have nothing to compare, and repeat their answer to the first put.
-        request.id = Some(id.0.clone());
+        request.id.iter_mut().for_each(|sent| sent.digest = None);
         let answer = self.send_write_request(request).await?;
         Ok(WriteStateResponse { duplicate: answer.duplicate.and(Some(ContentMatch::Different.into())), ..answer })
     }

@@ -138,7 +138,7 @@ impl Verifier {
             roster_hash: answer.roster_hash,
             recovered_ms: answer.recovered_ms,
             audience_hash: Bytes::copy_from_slice(&sha256(&hashed)),
-            is_for_state: false,
+            ..KeyringTerms::default()
         };
         Ok(Audience { room, terms, state_readers, readers, stored_keyring_id: answer.keyring_id, known_end_changes })
     }

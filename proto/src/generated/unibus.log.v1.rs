@@ -1432,6 +1432,9 @@ pub struct MessageErase {
     /// The sequence of the message.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
+    /// Log time at which the message was stored, by which its id is found; 0 = unknown.
+    #[prost(uint64, tag = "4")]
+    pub stored_ms: u64,
 }
 /// Puts or deletes an entry of a room's state.
 #[derive(Clone, PartialEq, ::prost::Message)]

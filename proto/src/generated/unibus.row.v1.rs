@@ -90,7 +90,8 @@ pub struct Wipes {
     /// Number of erased messages that wait for their wipe.
     #[prost(uint32, tag = "6")]
     pub erasing: u32,
-    /// True once the wraps of an invitation were deleted. Wipes then cover the tables even if the shard never had values.
+    /// True once the wraps of an invitation, or the digest of an erased message, were deleted. Wipes then cover the tables even
+    /// if the shard never had values.
     #[prost(bool, tag = "7")]
     pub has_deleted_wraps: bool,
 }
@@ -425,6 +426,24 @@ pub struct RoomRow {
     /// The roster event of height 1 has sequence 0, like the creation, and is no entry of the timeline.
     #[prost(bool, tag = "48")]
     pub spare_admin_at_creation: bool,
+    /// See RosterEvent.hides_ids.
+    #[prost(bool, tag = "49")]
+    pub hides_ids: bool,
+    /// The room's next sequence when it took its first message or schedule with an Envelope; not set = it has had none.
+    #[prost(uint64, optional, tag = "50")]
+    pub envelopes_from: ::core::option::Option<u64>,
+    /// Log time until which the room may remember ids that were stored readable. It is set with the first envelope or naming keyring.
+    #[prost(uint64, tag = "51")]
+    pub readable_ids_until_ms: u64,
+    /// The id of the naming keyring (32 bytes); empty = none.
+    #[prost(bytes = "bytes", tag = "52")]
+    pub naming_keyring: ::prost::bytes::Bytes,
+    /// The sequences from which the values of headers are hashed in another way than before, ascending.
+    #[prost(uint64, repeated, tag = "53")]
+    pub naming_changes: ::prost::alloc::vec::Vec<u64>,
+    /// No id that was hashed under the naming keyring was stored after this log time; 0 = none was.
+    #[prost(uint64, tag = "54")]
+    pub named_ids_ms: u64,
 }
 /// Entries that a room has deleted.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -200,6 +200,10 @@ pub struct RosterEvent {
     /// ignore it below feature level 15.
     #[prost(uint64, optional, tag = "32")]
     pub id_window_ms: ::core::option::Option<u64>,
+    /// For the creation of an encrypted room: it never takes a readable id, so publishers send no
+    /// MessageId.readable_hashes, whatever a node says.
+    #[prost(bool, tag = "33")]
+    pub hides_ids: bool,
 }
 /// Payload of a Signed of type "room-invitation": signed by the device of an admin of the room. The holder of the
 /// invitation's key may add the user to the room, unless a later event concerns that user or the signer is no longer an
@@ -4756,7 +4760,7 @@ pub mod erasure_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// A name and a value that are sent beside the body, in clear.
+/// A name and a value that are sent with a message. In an encrypted room, they travel in its Envelope.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Header {
     /// 1 to 128 bytes, no control characters.
@@ -4769,10 +4773,10 @@ pub struct Header {
 /// A message to publish.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OutgoingMessage {
-    /// Clear headers; together at most 16 KiB.
+    /// The headers that nodes see; together at most 16 KiB.
     #[prost(message, repeated, tag = "1")]
     pub headers: ::prost::alloc::vec::Vec<Header>,
-    /// At most 1 MiB. A SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
+    /// At most 1 MiB. A SealedBody may have 24 KiB more, so that its Envelope holds the largest body, headers and id.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
     /// True for a part of a blob: subscriptions deliver it without content, and FetchRange returns it whole. Its body is
@@ -4795,6 +4799,14 @@ pub struct OutgoingMessage {
     /// an incomplete copy may set it (INVALID), in ascending order.
     #[prost(uint64, tag = "12")]
     pub original_sequence: u64,
+    /// For a message of a SealedRun: its position in the run. The first such message of a request has the encoded run as
+    /// its `body`. The run's further messages follow it directly, in ascending order, with an empty body. None of them
+    /// has `headers`, `part` or `upload` (INVALID).
+    #[prost(uint32, optional, tag = "13")]
+    pub run_position: ::core::option::Option<u32>,
+    /// With `original_sequence`, in a plaintext room: StoredMessage.id of the original; at most 1,040 bytes.
+    #[prost(string, tag = "14")]
+    pub original_id: ::prost::alloc::string::String,
 }
 /// The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
 /// They are deleted with that message. An upload without a message is deleted 2 minutes after its last part or renewal.
@@ -4876,10 +4888,10 @@ pub mod upload_change {
 }
 /// An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 /// its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
-/// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered. Readers do not get ids.
+/// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageId {
-    /// 1 to 1,024 bytes. Nodes can read it, also in encrypted rooms.
+    /// 1 to 1,024 bytes. In an encrypted room, it is the id's hash under the room's naming key (see GetNamingKey).
     #[prost(string, tag = "1")]
     pub text: ::prost::alloc::string::String,
     /// Shares the id with other users who set this too. Otherwise each user has ids of their own.
@@ -4907,6 +4919,11 @@ pub struct MessageId {
     /// either id.
     #[prost(string, tag = "7")]
     pub alias: ::prost::alloc::string::String,
+    /// While GetNamingKeyResponse.readable_ids_ms lasts: the unkeyed hashes of the id and its alias (16 bytes each), under
+    /// which the room may have stored them earlier. They are looked up, and not remembered. If they are missing in that
+    /// time, the message is refused (EPOCH_STALE).
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub readable_hashes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// A digest that a publisher computes. Nodes compare only digests with equal tags.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4977,7 +4994,7 @@ pub struct SealedBody {
     /// Megolm's bytes: a SealedContent.
     #[prost(bytes = "bytes", tag = "3")]
     pub ciphertext: ::prost::bytes::Bytes,
-    /// A long body, sealed with a key inside the ciphertext; see docs/internals/encryption.md.
+    /// The message, sealed with a key inside the ciphertext; see docs/internals/encryption.md.
     #[prost(bytes = "bytes", tag = "4")]
     pub attached: ::prost::bytes::Bytes,
     /// The keyring under which the session's key is sealed (32 bytes); empty if the key travels only in letters. It must be
@@ -5002,10 +5019,54 @@ pub struct SealedBody {
     /// than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
     #[prost(uint64, optional, tag = "10")]
     pub roster_height: ::core::option::Option<u64>,
-    /// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
-    /// `attached` is this message's body. See docs/internals/encryption.md.
+    /// The message's place in its run, whose messages share the head in `ciphertext`. Only messages of schedules and of
+    /// earlier formats lack it.
     #[prost(message, optional, tag = "11")]
     pub run: ::core::option::Option<RunPlace>,
+    /// The plaintext is an Envelope. Once a room has such a message, it refuses other ones that have an id or a header
+    /// which an Envelope would hide (VERSION_SKEW).
+    #[prost(bool, tag = "12")]
+    pub has_envelope: bool,
+    /// The first 8 bytes, little-endian, of the id of the naming keyring under which ids and headers were hashed; 0 = none.
+    /// Another one than the room's is refused (EPOCH_STALE).
+    #[prost(fixed64, tag = "13")]
+    pub naming_key: u64,
+}
+/// The plaintext of a message in an encrypted room.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Envelope {
+    /// All headers, in their order.
+    #[prost(message, repeated, tag = "1")]
+    pub headers: ::prost::alloc::vec::Vec<Header>,
+    /// The id, in the form of StoredMessage.id.
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// The body.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub body: ::prost::bytes::Bytes,
+}
+/// All messages of a run as one record; at most 256 KiB, without unknown fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SealedRun {
+    /// The fields that the messages share, without `attached` and `run`; at most 2 KiB.
+    #[prost(message, optional, tag = "1")]
+    pub head: ::core::option::Option<SealedBody>,
+    /// The messages, by position; 1 to 64.
+    #[prost(message, repeated, tag = "2")]
+    pub items: ::prost::alloc::vec::Vec<RunItem>,
+}
+/// One message of a SealedRun.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RunItem {
+    /// See RunPlace.salt.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub salt: ::prost::bytes::Bytes,
+    /// The headers that nodes see.
+    #[prost(message, repeated, tag = "2")]
+    pub headers: ::prost::alloc::vec::Vec<Header>,
+    /// See SealedBody.attached.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub ciphertext: ::prost::bytes::Bytes,
 }
 /// The place of one message in a run, with the proof that the run's head signs for it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5029,7 +5090,7 @@ pub struct Run {
     /// The root of the hash tree over them (32 bytes).
     #[prost(bytes = "bytes", tag = "2")]
     pub root: ::prost::bytes::Bytes,
-    /// Their number, from 2 to 32.
+    /// Their number, from 1 to 64.
     #[prost(uint32, tag = "3")]
     pub count: u32,
 }
@@ -5073,9 +5134,13 @@ pub struct SealedContent {
     /// SHA-256 of the attached body, as every member has its key (32 bytes).
     #[prost(bytes = "bytes", tag = "12")]
     pub attached_hash: ::prost::bytes::Bytes,
-    /// Set in the head of a run, which has no `headers_hash`, `body` or attached body of its own.
+    /// In an earlier format: a run of bare bodies.
     #[prost(message, optional, tag = "13")]
     pub run: ::core::option::Option<Run>,
+    /// The run whose messages are Envelopes. With it, `headers_hash` and the four fields above, which belong to earlier
+    /// formats, are not set.
+    #[prost(message, optional, tag = "14")]
+    pub envelopes: ::core::option::Option<Run>,
 }
 /// Messages of one producer for one room, with consecutive numbers.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5272,7 +5337,7 @@ pub struct Delivery {
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
     /// The content of the entry.
-    #[prost(oneof = "delivery::Entry", tags = "3, 4, 5")]
+    #[prost(oneof = "delivery::Entry", tags = "3, 4, 5, 7")]
     pub entry: ::core::option::Option<delivery::Entry>,
 }
 /// Nested message and enum types in `Delivery`.
@@ -5290,6 +5355,10 @@ pub mod delivery {
         /// expired, or was deleted before older entries, is delivered as a part without content, by both.
         #[prost(message, tag = "5")]
         Part(super::StoredMessage),
+        /// All messages of a run, with this sequence and the following ones. Only a reader that asks for runs gets it, and
+        /// it gets single messages too: a run that is not delivered whole is split.
+        #[prost(message, tag = "7")]
+        Run(super::StoredRun),
     }
 }
 /// A message as it was published.
@@ -5307,7 +5376,7 @@ pub struct StoredMessage {
     /// The message's number.
     #[prost(uint64, tag = "4")]
     pub number: u64,
-    /// Clear headers.
+    /// The headers that nodes see.
     #[prost(message, repeated, tag = "5")]
     pub headers: ::prost::alloc::vec::Vec<Header>,
     /// The body.
@@ -5316,6 +5385,35 @@ pub struct StoredMessage {
     /// Set if the entry was copied from a backup (see RestoreRoom). The fields above describe the copy.
     #[prost(message, optional, tag = "7")]
     pub original: ::core::option::Option<Original>,
+    /// In a plaintext room that is not signed: the text of the message's id, followed by " line NUMBER" in a batch, counting
+    /// from 1; empty = none.
+    #[prost(string, tag = "8")]
+    pub id: ::prost::alloc::string::String,
+}
+/// The messages of a run as they were published.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StoredRun {
+    /// Number of messages, which is that of the run's items.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// Handle of the user who published them.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The publishing device (16 bytes).
+    #[prost(bytes = "bytes", tag = "3")]
+    pub device_id: ::prost::bytes::Bytes,
+    /// The producer (8 bytes).
+    #[prost(bytes = "bytes", tag = "4")]
+    pub producer_id: ::prost::bytes::Bytes,
+    /// The number of the first message; the others follow.
+    #[prost(uint64, tag = "5")]
+    pub first_number: u64,
+    /// An encoded SealedRun.
+    #[prost(bytes = "bytes", tag = "6")]
+    pub sealed: ::prost::bytes::Bytes,
+    /// StoredMessage.original of each message, or none.
+    #[prost(message, repeated, tag = "7")]
+    pub originals: ::prost::alloc::vec::Vec<Original>,
 }
 /// The entry of a backup from which an entry was copied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5450,6 +5548,9 @@ pub struct SubscribeRequest {
     /// the other nodes know of it. Otherwise a stream with a selector and a position begins at once, as a node may be down.
     #[prost(bool, tag = "13")]
     pub is_move: bool,
+    /// The subscriber reads Delivery.run.
+    #[prost(bool, tag = "14")]
+    pub takes_runs: bool,
 }
 /// When and how a subscription began. The subscriber passes it on unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6711,7 +6812,7 @@ pub struct DeadMessage {
     /// Number of its deliveries.
     #[prost(uint32, tag = "2")]
     pub deliveries: u32,
-    /// Why it failed, as its last receiver said; empty if its time ran out.
+    /// Why it failed, as its last receiver said (see FailureReason); empty if its time ran out.
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
     /// Time of the failure, milliseconds since the Unix epoch, log time, or 0 if that is not known.
@@ -6776,6 +6877,9 @@ pub struct FetchRequest {
     /// FetchResponse.history of the messages in `settlements`, as in AckRequest.
     #[prost(fixed64, optional, tag = "12")]
     pub history: ::core::option::Option<u64>,
+    /// The caller reads Delivery.run.
+    #[prost(bool, tag = "13")]
+    pub takes_runs: bool,
 }
 /// The delivered messages; empty if there were none in time.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6783,7 +6887,7 @@ pub struct FetchResponse {
     /// The messages, ascending by sequence; there may be gaps between them.
     #[prost(message, optional, tag = "1")]
     pub batch: ::core::option::Option<crate::delivery::DeliveryBatch>,
-    /// Number of deliveries of each message, this one included.
+    /// Number of deliveries of each message, this one included. A run has one for each of its messages.
     #[prost(uint32, repeated, tag = "2")]
     pub deliveries: ::prost::alloc::vec::Vec<u32>,
     /// Time until which they belong to the caller, milliseconds since the Unix epoch, log time.
@@ -6856,7 +6960,8 @@ pub struct FailureReason {
     /// The message.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
-    /// The reason; its first 200 characters are kept.
+    /// The reason; its first 200 characters are kept. In an encrypted room, it is "encrypted:" and its ciphertext in base64,
+    /// of which 1,200 characters are kept; see docs/internals/encryption.md.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -9831,6 +9936,9 @@ pub struct KeyringTerms {
     /// is in use.
     #[prost(bool, tag = "8")]
     pub is_for_state: bool,
+    /// With `is_for_state`: a *naming keyring*, which seals nothing. Its secret is random, and is wrapped for its writer too.
+    #[prost(bool, tag = "9")]
+    pub is_for_names: bool,
 }
 /// Payload of a Signed of type "keyring": signed by the writing device. The keyring's id is the payload's SHA-256.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9957,6 +10065,11 @@ pub struct PutKeyringRequest {
     /// True if another request follows with more wraps. No message may use the keyring before the last request.
     #[prost(bool, tag = "4")]
     pub has_more: bool,
+    /// For a naming keyring: the id of the room's present one (32 bytes), or empty if it has none. The keyring takes its
+    /// place with the last request. Another id is refused (EPOCH_STALE), and so is a replacement while the room may remember
+    /// an id that was hashed under the present one (FORBIDDEN).
+    #[prost(bytes = "bytes", tag = "5")]
+    pub replaces: ::prost::bytes::Bytes,
 }
 /// The keyring is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9983,6 +10096,26 @@ pub struct GetKeyringResponse {
     /// See SealedBody.ticket; empty if there is none.
     #[prost(bytes = "bytes", tag = "2")]
     pub ticket: ::prost::bytes::Bytes,
+}
+/// Requests the naming keyring of a room.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetNamingKeyRequest {
+    /// The room.
+    #[prost(message, optional, tag = "1")]
+    pub room: ::core::option::Option<RoomRef>,
+}
+/// The naming keyring of a room.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetNamingKeyResponse {
+    /// With the caller's wraps. Not set if the room has none, or if the caller is a guest.
+    #[prost(message, optional, tag = "1")]
+    pub keyring: ::core::option::Option<StoredKeyring>,
+    /// Some reader has not been given the keyring; see FindMissingWraps.
+    #[prost(bool, tag = "2")]
+    pub lacks_wraps: bool,
+    /// Milliseconds for which the room may still remember ids that were stored readable; see MessageId.readable_hashes.
+    #[prost(uint64, tag = "3")]
+    pub readable_ids_ms: u64,
 }
 /// Requests a page of keyrings.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10177,6 +10310,32 @@ pub mod keyring_service_client {
                 .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetKeyring"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the keyring from which publishers derive the *naming key* of a stored room, with which they hash ids and the
+        /// values of headers. Forward-secret rooms have one too. Linearizable.
+        pub async fn get_naming_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetNamingKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetNamingKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.KeyringService/GetNamingKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.KeyringService", "GetNamingKey"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
         /// devices by then, so later keyrings are wrapped for the caller's new devices.
         pub async fn list_keyrings(
@@ -10267,6 +10426,15 @@ pub mod keyring_service_server {
             request: tonic::Request<super::GetKeyringRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetKeyringResponse>,
+            tonic::Status,
+        >;
+        /// Returns the keyring from which publishers derive the *naming key* of a stored room, with which they hash ids and the
+        /// values of headers. Forward-secret rooms have one too. Linearizable.
+        async fn get_naming_key(
+            &self,
+            request: tonic::Request<super::GetNamingKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetNamingKeyResponse>,
             tonic::Status,
         >;
         /// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
@@ -10485,6 +10653,51 @@ pub mod keyring_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetKeyringSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.KeyringService/GetNamingKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetNamingKeySvc<T: KeyringService>(pub Arc<T>);
+                    impl<
+                        T: KeyringService,
+                    > tonic::server::UnaryService<super::GetNamingKeyRequest>
+                    for GetNamingKeySvc<T> {
+                        type Response = super::GetNamingKeyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetNamingKeyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyringService>::get_naming_key(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetNamingKeySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -15407,7 +15620,7 @@ pub struct StateTerms {
     /// For a schedule: its times.
     #[prost(message, optional, tag = "2")]
     pub timetable: ::core::option::Option<Timetable>,
-    /// For a schedule: the headers of its messages.
+    /// For a schedule: the headers of its messages that nodes see.
     #[prost(message, repeated, tag = "3")]
     pub headers: ::prost::alloc::vec::Vec<Header>,
     /// For a signed key: a position that the writer has seen, at least the revision of the key's last change.
@@ -15422,6 +15635,15 @@ pub struct StateTerms {
     /// In a signed room: SHA-256 of the payload of the newest roster event (32 bytes), or else EPOCH_STALE.
     #[prost(bytes = "bytes", tag = "7")]
     pub roster_hash: ::prost::bytes::Bytes,
+    /// For a schedule in an encrypted room: the plaintext of its body is an Envelope. See SealedBody.has_envelope.
+    #[prost(bool, tag = "8")]
+    pub has_envelope: bool,
+    /// For a schedule in an encrypted room: see SealedBody.naming_key.
+    #[prost(fixed64, tag = "9")]
+    pub naming_key: u64,
+    /// For a schedule that fires once, in a plaintext room that is not signed: StoredMessage.id of its message.
+    #[prost(string, tag = "10")]
+    pub id: ::prost::alloc::string::String,
 }
 /// The content of an entry. In encrypted and signed rooms it is signed, except for a lock without a body.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -15430,7 +15652,7 @@ pub struct StateContent {
     #[prost(message, optional, tag = "1")]
     pub terms: ::core::option::Option<StateTerms>,
     /// The value, or the body of a schedule's messages; at most 64 KiB. In an encrypted room it is sealed: 24 bytes of nonce,
-    /// then XChaCha20-Poly1305, which adds 40 bytes in all.
+    /// then XChaCha20-Poly1305, which adds 40 bytes in all. An Envelope may have 24 KiB more.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
     /// 64 bytes by the device's key over "unibus/state/v1\0" || cluster id || room id || kind (1 byte) || SHA-256(name) ||
@@ -15977,7 +16199,7 @@ pub mod state_service_client {
                 .insert(GrpcMethod::new("unibus.v1.StateService", "RenewLock"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the keyrings of a room's state that some device of a member has not been given.
+        /// Lists the keyrings of a room's state and naming key that some device of a member has not been given.
         pub async fn find_missing_wraps(
             &mut self,
             request: impl tonic::IntoRequest<super::FindMissingWrapsRequest>,
@@ -16059,7 +16281,7 @@ pub mod state_service_server {
             tonic::Response<super::RenewLockResponse>,
             tonic::Status,
         >;
-        /// Lists the keyrings of a room's state that some device of a member has not been given.
+        /// Lists the keyrings of a room's state and naming key that some device of a member has not been given.
         async fn find_missing_wraps(
             &self,
             request: tonic::Request<super::FindMissingWrapsRequest>,

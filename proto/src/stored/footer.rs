@@ -11,6 +11,8 @@
 //! ```
 //! Each CRC also covers the location of its bytes: the cluster, group, segment and offset.
 //!
+//! The counts of records are counts of sequences, so the record of a [run of messages](crate::run) counts several times.
+//!
 //! From feature level 14 on, a rewritten file may lack deleted records between two records of a room. A run without bytes
 //! counts their sequences.
 

@@ -46,7 +46,7 @@ pub struct Run {
     pub offset: u64,
     /// Total size of the records.
     pub bytes: u32,
-    /// Number of records.
+    /// Number of sequences in the records. The record of a [run of messages](crate::run) has several.
     pub count: u32,
 }
 

@@ -58,6 +58,11 @@ pub fn uses_keyrings(room: &RoomRow) -> bool {
     room.keyrings && room.policy.is_some_and(|policy| policy.encrypt)
 }
 
+/// Returns whether a room can have a naming keyring, with which its publishers hash ids and headers.
+pub fn uses_naming_key(room: &RoomRow) -> bool {
+    room.policy.is_some_and(|policy| policy.encrypt && policy.persist)
+}
+
 /// Returns whether a room gives all its keyrings to a new member because it is a work queue. A queue stores only the
 /// jobs that wait, and a worker who cannot read them would be of no use.
 pub fn shares_waiting_jobs(room: &RoomRow) -> bool {

@@ -35,7 +35,7 @@ pub use certificate::{
 };
 pub use creator::{CreatorStanding, dropped_protection};
 pub use device::{VerifiedDevice, verify_bundle};
-pub use keyring::{VerifiedKeyring, shares_waiting_jobs, uses_keyrings, verify_keyring};
+pub use keyring::{VerifiedKeyring, shares_waiting_jobs, uses_keyrings, uses_naming_key, verify_keyring};
 pub use message::{SenderError, ShownMessage, verify_message, verify_sender};
 pub use readers::{DevicesError, MemberKey, ReaderKey, ReportedMember, VerifiedDevices};
 pub use roster::{

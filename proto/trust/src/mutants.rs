@@ -10,6 +10,9 @@ pub const KEY_TWICE: &str = "key-twice";
 /// Planted bug: stores a retried message a second time.
 pub const STORED_AGAIN: &str = "stored-again";
 
+/// Planted bug: stores the whole record of a run, although some of its messages were rejected or duplicates.
+pub const RUN_STORED_WHOLE: &str = "run-stored-whole";
+
 /// Planted bug: answers a retried message with a different sequence than the first time.
 pub const RETRY_ANSWERED_OTHERWISE: &str = "retry-answered-otherwise";
 

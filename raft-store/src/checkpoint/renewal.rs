@@ -40,7 +40,8 @@ const OVERSIZE_SLACK_BYTES: u64 = 64 << 20;
 /// Statistics about the writes to a tree, which decide when the tree is renewed (copied into fresh files).
 #[derive(Default)]
 pub(super) struct WriteStats {
-    /// True if the tree's files may still contain deleted or overwritten values of keys, locks or schedules.
+    /// True if the tree's files may still contain deleted or overwritten values of keys, locks or schedules, or the
+    /// digest of an erased message.
     has_old_values: bool,
     /// Bytes of large rows that checkpoints have written.
     large_row_bytes: u64,
@@ -55,7 +56,7 @@ impl WriteStats {
 
     fn note_change(&mut self, key: &[u8], value: Option<&Bytes>) {
         let bytes = row_bytes(key, value);
-        self.has_old_values |= matches!(key.first(), Some(&(ordinal::ENTRY | ordinal::CHANGE)));
+        self.has_old_values |= matches!(key.first(), Some(&(ordinal::ENTRY | ordinal::CHANGE | ordinal::ERASING)));
         self.bytes_since_size_check = self.bytes_since_size_check.saturating_add(bytes);
         if bytes >= LARGE_ROW_BYTES && !has_stub(key) {
             self.large_row_bytes += bytes;

@@ -13,7 +13,7 @@ use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
 use super::footer::Summary;
-use super::format::{FileOwner, Run, record_bytes};
+use super::format::{FileOwner, Run};
 use super::ledger::{OpenSegment, Sealed};
 use super::{SegmentEntry, Segments, TimelineError};
 use crate::env::{Disk, DiskFile, Env};
@@ -89,7 +89,7 @@ impl<E: Env> Segments<E> {
                 for kept in piece {
                     let own = bytes.slice((kept.run.offset - begin) as usize..(kept.end() - begin) as usize);
                     for delivery in self.decode_run(kept.room, (kept.first, kept.run), kept.from, own)? {
-                        if gaps.count_in(kept.room, delivery.sequence.0..delivery.sequence.0 + 1) == 0 {
+                        for delivery in surviving_entries(kept, delivery, omissions, gaps)? {
                             new.push(kept.room, delivery, omissions)?;
                         }
                     }
@@ -125,6 +125,36 @@ impl<E: Env> Segments<E> {
         kept.sort_unstable_by_key(|kept| kept.run.offset);
         Ok(kept)
     }
+}
+
+/// Returns what is copied of `entry`. The record of a run stays whole only if none of its messages loses anything.
+fn surviving_entries(
+    kept: &KeptRun,
+    entry: StoredDelivery,
+    omissions: &Omissions,
+    gaps: &Gaps,
+) -> Result<Vec<StoredDelivery>, CopyError> {
+    let room = kept.room;
+    let all = entry.sequences();
+    let above_floor = all.start.max(kept.from.0)..all.end;
+    let in_gaps = gaps.count_in(room, above_floor.clone());
+    if in_gaps == above_floor.end - above_floor.start {
+        return Ok(Vec::new());
+    }
+
+    let has_erased = omissions.erased.range((room, all.start)..(room, all.end)).next().is_some();
+    let has_expired = (1..=omissions.expired_ms).contains(&expires_ms(&entry.bytes));
+    let has_deleted = (above_floor != all || in_gaps > 0) && !mutants::is("rewrite-keeps-deleted-of-run");
+    if !(has_deleted || has_erased || has_expired) {
+        return Ok(vec![entry]);
+    }
+    let mut singles = entry.split(above_floor).map_err(|error| undecodable(&entry, &error))?;
+    singles.retain(|single| gaps.count_in(room, single.sequences()) == 0);
+    Ok(singles)
+}
+
+fn undecodable(entry: &StoredDelivery, error: &prost::DecodeError) -> CopyError {
+    CopyError::UnexpectedContent(format!("sequence {} does not decode: {error}", entry.sequence))
 }
 
 /// Returns how many runs at the start of `runs` lie close enough together for one read. The result is at least 1.
@@ -166,9 +196,7 @@ impl<'a, F: DiskFile> RewriteFileBuilder<'a, F> {
         let at = self.open.length() + self.buffer.len() as u64;
         self.owner.encode_record(self.id, at, room, &delivery, &mut self.buffer);
         self.open.index_gap_before(room, delivery.sequence).map_err(CopyError::UnexpectedContent)?;
-        self.open
-            .index_record(room, delivery.sequence, at, record_bytes(&delivery) as u32)
-            .map_err(CopyError::UnexpectedContent)
+        self.open.index_record(room, &delivery, at).map_err(CopyError::UnexpectedContent)
     }
 
     async fn flush(&mut self) -> io::Result<()> {
@@ -195,9 +223,7 @@ impl<'a, F: DiskFile> RewriteFileBuilder<'a, F> {
 
 /// Encodes `delivery` without its content. The result records `expires_ms` as its expiry time, unless that is 0.
 fn encode_without_content(delivery: &StoredDelivery, expires_ms: u64) -> Result<Bytes, CopyError> {
-    let undecodable =
-        |error| CopyError::UnexpectedContent(format!("sequence {} does not decode: {error}", delivery.sequence));
-    let mut bytes = BytesMut::from(expired(&delivery.bytes).map_err(undecodable)?);
+    let mut bytes = BytesMut::from(expired(&delivery.bytes).map_err(|error| undecodable(delivery, &error))?);
     put_expires_ms(expires_ms, &mut bytes);
     Ok(bytes.freeze())
 }

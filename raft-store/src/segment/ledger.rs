@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use unibus_machine::{Gaps, Rewrite, StoredDelivery};
+use unibus_proto::delivery::count_of;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 
@@ -133,8 +134,11 @@ impl OpenSegment {
         Ok(())
     }
 
-    /// Adds a record to the file's index. Fails if `sequence` does not follow the room's previous record.
-    pub fn index_record(&mut self, room: RoomId, sequence: Sequence, offset: u64, bytes: u32) -> Result<(), String> {
+    /// Adds the record of `entry` at `offset` to the file's index. Fails unless it follows the room's previous record.
+    pub fn index_record(&mut self, room: RoomId, entry: &StoredDelivery, offset: u64) -> Result<(), String> {
+        let sequence = entry.sequence;
+        let count = count_of(&entry.bytes) as u32;
+        let bytes = record_bytes(entry) as u32;
         let offset = u32::try_from(offset).map_err(|_| format!("a record at byte {offset}, expected below 4 GiB"))?;
         let index = self.rooms.entry(room).or_insert_with(|| RoomRuns {
             first: sequence,
@@ -145,14 +149,14 @@ impl OpenSegment {
             let expected = index.end();
             return Err(format!("room {room}: sequence {sequence}, expected {expected}, which follows"));
         }
-        index.count += 1;
+        index.count += count;
         let follows = self.last_room.replace(room) == Some(room);
         match index.runs.last_mut().filter(|run| follows && run.bytes < RUN_BYTES_MAX) {
             Some(run) => {
                 run.bytes += bytes;
-                run.count += 1;
+                run.count += count;
             }
-            None => index.runs.push(RunAt { offset, bytes, count: 1 }),
+            None => index.runs.push(RunAt { offset, bytes, count }),
         }
         Ok(())
     }
@@ -198,7 +202,7 @@ impl SegmentCatalog {
         for delivery in deliveries {
             let at = begin + out.len() as u64;
             self.owner.encode_record(segment, at, room, delivery, &mut out);
-            open.index_record(room, delivery.sequence, at, record_bytes(delivery) as u32)?;
+            open.index_record(room, delivery, at)?;
         }
         self.push(&mut open, out.freeze());
         self.open = Some(open);

@@ -90,8 +90,7 @@ async fn load_open_file<E: Env>(
         let at = open.length();
         match owner.decode_record(entry.id, at, &rest).map_err(|found| Damage::new(path, at, found, "a record"))? {
             Some(record) => {
-                let size = record.size as u32;
-                open.index_record(record.room, record.delivery.sequence, at, size)
+                open.index_record(record.room, &record.delivery, at)
                     .map_err(|found| Damage::new(path, at, found, "consecutive records of each room"))?;
                 open.extend(&rest.split_to(record.size as usize));
             }

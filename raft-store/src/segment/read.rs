@@ -40,9 +40,9 @@ impl<E: Env> Segments<E> {
         }
     }
 
-    /// Reads the deliveries of `room`, starting at the sequence `from`. Returns at most `count_max` deliveries and
-    /// `bytes_max` bytes, but at least one delivery if there is any. The result is empty if `from` is the room's next
-    /// sequence.
+    /// Reads the deliveries of `room`, starting at the sequence `from`. Stops at `count_max` sequences and
+    /// `bytes_max` bytes, but returns at least one delivery if there is any. The result is empty if `from` is the room's next
+    /// sequence. The record of a run is returned whole, even if it begins before `from` or ends beyond the count.
     pub async fn read(
         &self,
         room: RoomId,
@@ -104,7 +104,7 @@ impl<E: Env> Segments<E> {
         self.decode_run_into(room, first, from, &run, bytes, batch)
     }
 
-    /// Decodes and verifies a run of records, and returns those whose sequence is at least `from`.
+    /// Decodes and verifies a run of records, and returns those that reach the sequence `from`.
     pub(super) fn decode_run(
         &self,
         room: RoomId,
@@ -117,7 +117,7 @@ impl<E: Env> Segments<E> {
         Ok(all.deliveries)
     }
 
-    /// Decodes and verifies a run of records, and adds those whose sequence is at least `from` to `batch`, until it is
+    /// Decodes and verifies a run of records, and adds those that reach the sequence `from` to `batch`, until it is
     /// full. Returns the next sequence to read.
     fn decode_run_into(
         &self,
@@ -130,7 +130,7 @@ impl<E: Env> Segments<E> {
     ) -> Result<Sequence, TimelineError> {
         let mut offset = run.offset;
         let mut expected = first;
-        for _ in 0..run.count {
+        while expected.0 < first.0 + u64::from(run.count) {
             let record = match self.owner.decode_record(run.segment, offset, &bytes) {
                 Ok(Some(record)) => record,
                 Ok(None) => return Err(self.report_corruption(run.segment, offset, "a record that is cut off")),
@@ -144,10 +144,11 @@ impl<E: Env> Segments<E> {
                     &format!("{found}, not room {room} sequence {expected}"),
                 ));
             }
-            if expected >= from && !batch.push(record.delivery) {
+            let end = Sequence(record.delivery.sequences().end);
+            if end > from && !batch.push(record.delivery, end.0 - expected.max(from).0) {
                 break;
             }
-            expected = expected.next();
+            expected = end;
             offset += record.size;
             bytes.advance(record.size as usize);
         }
@@ -188,6 +189,8 @@ impl<E: Env> Segments<E> {
 /// The messages that one read has collected, with the limits on their number and size.
 struct DeliveryBatch {
     deliveries: Vec<StoredDelivery>,
+    /// Number of the requested sequences that `deliveries` have.
+    count: usize,
     bytes: usize,
     bytes_max: usize,
     count_max: usize,
@@ -196,12 +199,12 @@ struct DeliveryBatch {
 
 impl DeliveryBatch {
     fn new(bytes_max: usize, count_max: usize) -> Self {
-        Self { deliveries: vec![], bytes: 0, bytes_max, count_max: count_max.max(1), is_closed_early: false }
+        Self { deliveries: vec![], count: 0, bytes: 0, bytes_max, count_max: count_max.max(1), is_closed_early: false }
     }
 
     fn is_full(&self) -> bool {
         self.is_closed_early
-            || self.deliveries.len() >= self.count_max
+            || self.count >= self.count_max
             || (!self.deliveries.is_empty() && self.bytes >= self.bytes_max)
     }
 
@@ -209,7 +212,7 @@ impl DeliveryBatch {
     /// the sequence `first`, and only its records from the sequence `from` on are added.
     fn has_room_after_run(&self, run: &Run, first: Sequence, from: Sequence) -> bool {
         let before = from.0.saturating_sub(first.0) as usize;
-        let count = self.deliveries.len() + (run.count as usize).saturating_sub(before);
+        let count = self.count + (run.count as usize).saturating_sub(before);
         count < self.count_max && self.bytes + (run.bytes as usize) < self.bytes_max
     }
 
@@ -220,14 +223,15 @@ impl DeliveryBatch {
         self.is_closed_early |= self.bytes >= self.bytes_max / 4 * 3 && !self.deliveries.is_empty();
     }
 
-    /// Adds a delivery. Returns false if there is no room for it.
-    fn push(&mut self, delivery: StoredDelivery) -> bool {
+    /// Adds a delivery that has `count` of the requested sequences. Returns false if there is no room for it.
+    fn push(&mut self, delivery: StoredDelivery, count: u64) -> bool {
         let bytes = self.bytes + delivery.bytes.len();
         if self.is_full() || (!self.deliveries.is_empty() && bytes > self.bytes_max) {
             self.bytes = self.bytes_max.max(self.bytes);
             return false;
         }
         self.bytes = bytes;
+        self.count += count as usize;
         self.deliveries.push(delivery);
         true
     }

@@ -4,7 +4,8 @@ use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::keyring_service_server::KeyringService;
 use unibus_proto::v1::{
     AddWrapsRequest, AddWrapsResponse, GetAudienceRequest, GetAudienceResponse, GetKeyringRequest, GetKeyringResponse,
-    ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest, PutKeyringResponse,
+    GetNamingKeyRequest, GetNamingKeyResponse, ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest,
+    PutKeyringResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -28,6 +29,14 @@ impl<E: Env> KeyringService for Api<E> {
     async fn get_keyring(&self, request: Request<GetKeyringRequest>) -> Result<Response<GetKeyringResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.get_keyring(&caller, request.into_inner()).await)
+    }
+
+    async fn get_naming_key(
+        &self,
+        request: Request<GetNamingKeyRequest>,
+    ) -> Result<Response<GetNamingKeyResponse>, Status> {
+        let caller = caller(&request)?;
+        answer(self.service.get_naming_key(&caller, request.into_inner()).await)
     }
 
     async fn list_keyrings(

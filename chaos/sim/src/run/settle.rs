@@ -165,7 +165,7 @@ impl Run {
         let floor = group.view(|machine| machine.room(room)).map_or(0, |row| row.floor);
         let (mut entries, mut next) = (Vec::new(), Sequence(floor));
         loop {
-            let page = group.read_timeline(room, next, 1 << 20, 500).await;
+            let page = group.read_timeline(room, next, 1 << 20, 500, unibus_raft_store::Runs::Split).await;
             let page = page.map_err(|error| broken(format!("room {room} from {next}: {error}")))?;
             let Some(last) = page.last() else { return Ok((floor, entries)) };
             next = last.sequence.next();

@@ -144,6 +144,8 @@ mod tests {
             headers: vec![],
             body: body.into(),
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         }
     }

@@ -124,19 +124,21 @@ pub async fn put(source: StateSource<'_>, input: PutSchedule, is_strict: bool) -
     }
 
     let put = |state: RoomState| {
-        let (name, put) = match &name {
-            Some(name) => {
-                let put = state.schedule(name, when.clone(), body.clone());
-                (name.clone(), id.iter().cloned().fold(put, Write::id))
-            }
-            None => {
-                let (delayed, put) = state.prepare_delayed(when.clone(), body.clone(), id.clone());
-                (delayed.name(), put)
-            }
-        };
-        let put = headers.iter().fold(conditions.add_to(put), |put, (name, value)| put.header(name, value));
-        let when = &when;
-        async move { Ok::<_, StateError>((replaces_zone_rules(state, &name, when).await?, put.await?, name)) }
+        let (name, when, body, id, headers, conditions) = (&name, &when, &body, &id, &headers, &conditions);
+        async move {
+            let (name, put) = match name {
+                Some(name) => {
+                    let put = state.schedule(name, when.clone(), body.clone());
+                    (name.clone(), id.iter().cloned().fold(put, Write::id))
+                }
+                None => {
+                    let (delayed, put) = state.prepare_delayed(when.clone(), body.clone(), id.clone()).await?;
+                    (delayed.name(), put)
+                }
+            };
+            let put = headers.iter().fold(conditions.add_to(put), |put, (name, value)| put.header(name, value));
+            Ok::<_, StateError>((replaces_zone_rules(state, &name, when).await?, put.await?, name))
+        }
     };
     let step = match &name {
         Some(name) => format!("put schedule {name:?} into {}", source.subject()),

@@ -178,7 +178,7 @@ impl Keyrings {
             }
             let was_member = |head: &&[u8; 32]| rooms[id].member_key_after(own, head) == Some(fingerprint);
             shared.unreadable += cursor.unopened_roster_events.iter().filter(was_member).count();
-            shared.rooms += 1;
+            shared.rooms += usize::from(rooms[id].may_have_keyrings());
         }
         Ok(shared)
     }
@@ -192,7 +192,7 @@ impl Keyrings {
         if !room.policy.is_some_and(|policy| policy.encrypt) || is_guest_in(room) {
             return Ok(None);
         }
-        Ok(self.verifier.verify_listed_encrypted(room).await?.filter(|(id, rooms)| rooms[*id].may_have_keyrings()))
+        Ok(self.verifier.verify_listed_encrypted(room).await?.filter(|(id, rooms)| rooms[*id].may_have_any_keyring()))
     }
 
     /// Shares the keyrings that encrypt a room's key-value entries, locks and schedules with the devices that lack
@@ -200,7 +200,7 @@ impl Keyrings {
     /// lying node cannot obtain a keyring for an outsider.
     pub(crate) async fn share_state(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<SharedState, Error> {
         let mut shared = SharedState::default();
-        if !rooms[room].may_have_keyrings() {
+        if !rooms[room].may_have_any_keyring() {
             return Ok(shared);
         }
         let core = &self.client.core;
@@ -273,12 +273,15 @@ impl Keyrings {
         Ok(keys)
     }
 
-    /// Gives a reinstated user the keyrings of one room. Returns false if the room has no keyrings, or the user is not
+    /// Gives a reinstated user the keyrings of one room. Returns false if its messages have none, or the user is not
     /// a member.
     async fn give_keyrings_to_reinstated(&self, room: &Room, user: &Handle) -> Result<bool, Error> {
         let Some((id, mut rooms)) = self.verify_room_with_keyrings(room).await? else { return Ok(false) };
         if rooms[id].role_and_key_at(user.as_str(), u64::MAX).is_none() {
             return Ok(false);
+        }
+        if !rooms[id].may_have_keyrings() {
+            return self.share_state(&mut rooms, id).await.map(|_| false);
         }
         let subject = &room.subject;
         let mut cursor = KeyringCursor::new(id);

@@ -9,7 +9,6 @@ use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use ed25519_dalek::SigningKey;
 use prost::Message;
-use ring::hkdf;
 use unibus_host::files::Identity;
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
@@ -26,10 +25,11 @@ use zeroize::Zeroizing;
 
 use crate::e2e::backup::recovery_key::KeyringEntry;
 use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::messages::kdf::derive_secret;
 use crate::e2e::olm_keys::account_for_wraps;
 use crate::error::refusal::Refusal;
+use crate::message::seal::ReasonSeed;
 
-const KEY_DERIVATION_SALT: &[u8] = b"unibus/keyring/v1";
 const NONCE_BYTES: usize = 24;
 const HOUR_MS: u64 = 3_600_000;
 
@@ -50,14 +50,6 @@ pub(crate) struct Keyring {
     pub secret: KeyringSecret,
     ticket_cipher: XChaCha20Poly1305,
     entry_cipher: XChaCha20Poly1305,
-}
-
-pub(crate) fn derive_secret(input: &[u8], info: &[&[u8]]) -> KeyringSecret {
-    let mut output = KeyringSecret::default();
-    let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_DERIVATION_SALT).extract(input);
-    let filled = extracted.expand(info, hkdf::HKDF_SHA256).and_then(|okm| okm.fill(&mut output[..]));
-    filled.expect("HKDF gives 32 bytes");
-    output
 }
 
 fn derive_own_secret(identity: &Identity, cluster: ClusterId, terms: &KeyringTerms) -> KeyringSecret {
@@ -212,6 +204,17 @@ impl Keyring {
     /// The secret does not depend on `client_level`, so an older program of this device can still derive and share it.
     pub fn derive(identity: &Identity, cluster: ClusterId, terms: KeyringTerms, client_level: u32) -> Option<Self> {
         let secret = derive_own_secret(identity, cluster, &terms);
+        Self::sign(identity, cluster, terms, client_level, secret)
+    }
+
+    /// Like [`derive`](Self::derive), for a keyring with a given secret.
+    pub fn sign(
+        identity: &Identity,
+        cluster: ClusterId,
+        terms: KeyringTerms,
+        client_level: u32,
+        secret: KeyringSecret,
+    ) -> Option<Self> {
         let check = Bytes::copy_from_slice(&secret_check_value(&secret));
         let keyring = v1::Keyring { terms: Some(terms), check, client_level };
         let stored = StoredKeyring {
@@ -250,6 +253,11 @@ impl Keyring {
         let (nonce, msg) = sealed.split_at_checked(NONCE_BYTES)?;
         let payload = Payload { msg, aad: &entry_associated_data(place) };
         self.entry_cipher.decrypt(&XNonce::try_from(nonce).ok()?, payload).ok().map(Bytes::from)
+    }
+
+    /// Returns the secret from which workers encrypt their reasons for the messages of the schedule with this sealed body.
+    pub fn reason_seed(&self, sealed: &[u8]) -> Option<ReasonSeed> {
+        Some(ReasonSeed::new(&derive_secret(&self.secret[..], &[b"reasons"]), sealed.first_chunk()?))
     }
 
     /// Encrypts a session key with this keyring. Returns the ciphertext (called a ticket), which every reader of the

@@ -4,6 +4,7 @@
 
 pub(crate) mod giving;
 pub(crate) mod keyring;
+pub(crate) mod naming;
 pub(crate) mod session;
 pub(crate) mod succession;
 pub(crate) mod tickets;
@@ -15,6 +16,7 @@ use unibus_proto::v1::StoredKeyring;
 
 use self::giving::KeyringCursor;
 use self::keyring::{Keyring, LockedKeyring};
+use self::naming::NamingKeys;
 use self::writer::WritingKeyrings;
 use crate::e2e::backup::recovery_key::KeyringEntry;
 use crate::e2e::backup::room_keys::RoomKeyBackup;
@@ -30,12 +32,13 @@ pub(crate) struct Keyrings {
     verifier: Verifier,
     backup: Arc<RoomKeyBackup>,
     writers: Arc<WritingKeyrings>,
+    names: NamingKeys,
 }
 
 impl Keyrings {
     /// `writers` must be the observer of `verifier`, so that no keyring outlives its roster.
     pub fn new(verifier: Verifier, backup: Arc<RoomKeyBackup>, writers: Arc<WritingKeyrings>) -> Self {
-        Self { client: verifier.client().clone(), verifier, backup, writers }
+        Self { client: verifier.client().clone(), verifier, backup, writers, names: NamingKeys::default() }
     }
 
     /// Verifies a keyring and finds its secret: by deriving it, by decrypting the copy for this device, or among the

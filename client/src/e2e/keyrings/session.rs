@@ -5,26 +5,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message as _;
 use unibus_proto::id::RoomId;
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{DeviceName, SealedBody};
 
 use super::Keyrings;
 use super::writer::WritingKeyring;
-use crate::e2e::messages::attached::SplitBody;
+use crate::Error;
+use crate::e2e::messages::naming_key::NamingKey;
 use crate::e2e::messages::outbound::OutboundSession;
-use crate::e2e::messages::run::{RUN_MESSAGES_MIN, seal_run_messages};
 use crate::e2e::messages::seen::SessionPlace;
 use crate::message::outgoing::Outgoing;
 use crate::transport::platform::{SharedPlatform, random};
-use crate::{Error, Message};
 
 /// The maximum number of messages in one in-memory session. Readers remember each message to detect replays, and can
 /// forget only whole sessions.
 const SESSION_MESSAGES_MAX: u32 = 10_000;
-/// The number of messages at the start of a session that carry its ticket (the encrypted session key). The last of them
-/// asks the nodes to store the ticket, so a shorter session leaves no stored ticket.
+/// The number of messages at the start of a session that carry its ticket (the encrypted session key). The run with the last
+/// of them asks the nodes to store the ticket, so a shorter session leaves no stored ticket.
 const MESSAGES_WITH_TICKET: u32 = 32;
 /// The interval at which a publisher checks the local key store for changes of the room's members that another program
 /// of this device has seen.
@@ -90,48 +88,27 @@ impl Keyrings {
 }
 
 impl KeyringSession {
-    /// Encrypts one message, or several as a run. Returns the
-    /// encrypted messages with their places in the session.
+    /// Encrypts messages as a run. Returns the encrypted messages, and the index that they share in the session.
     pub fn seal(
         &mut self,
         platform: &SharedPlatform,
+        names: Option<&NamingKey>,
         plaintexts: &[&Outgoing],
         now_ms: u64,
-    ) -> Vec<(Outgoing, SessionPlace)> {
+    ) -> (Vec<Outgoing>, u32) {
         let index = self.outbound.next_index();
-        let bodies = if plaintexts.len() < RUN_MESSAGES_MIN {
-            let Message { headers, body } = &plaintexts[0].message;
-            let body = SplitBody::of(platform, body.clone());
-            vec![self.outbound.seal(&self.author, self.room, headers, body, now_ms)]
-        } else {
-            let mut salts = vec![[0; 16]; plaintexts.len()];
-            platform.fill_random(salts.as_flattened_mut());
-            let salted: Vec<_> = plaintexts.iter().map(|plaintext| &plaintext.message).zip(salts).collect();
-            let (run, bodies) = seal_run_messages(random(platform), &salted);
-            let head = self.outbound.seal_head(&self.author, self.room, run, now_ms);
-            bodies
-                .into_iter()
-                .map(|body| SealedBody { attached: body.attached, run: body.run, ..head.clone() })
-                .collect()
-        };
-
-        let finish = |(position, (plaintext, body)): (u32, (&&Outgoing, SealedBody))| {
-            (plaintext.with_body(self.add_keys(body).encode_to_vec()), SessionPlace { index, position })
-        };
-        (0..).zip(plaintexts.iter().zip(bodies)).map(finish).collect()
-    }
-
-    /// Adds the fields with which readers find the session's key to its next message.
-    fn add_keys(&mut self, sealed: SealedBody) -> SealedBody {
-        self.sealed_count += 1;
-        let carries_ticket = !self.is_stored || self.sealed_count <= MESSAGES_WITH_TICKET;
-        SealedBody {
+        let mut run = self.outbound.seal(platform, (&self.author, self.room), names, plaintexts, now_ms);
+        let carries_ticket = !self.is_stored || self.sealed_count < MESSAGES_WITH_TICKET;
+        self.sealed_count += plaintexts.len() as u32;
+        run.head = SealedBody {
             keyring_id: self.keyring_id.clone(),
             ticket: if carries_ticket { self.ticket.clone() } else { Bytes::new() },
-            keeps_ticket: self.is_stored && self.sealed_count == MESSAGES_WITH_TICKET,
+            keeps_ticket: self.is_stored && carries_ticket && self.sealed_count >= MESSAGES_WITH_TICKET,
             in_memory: true,
-            ..sealed
-        }
+            ..run.head
+        };
+        // The node would split the record of an ephemeral room at once, and hash its messages again for that.
+        (run.into_outgoing(names, plaintexts, self.is_stored), index)
     }
 
     /// Returns whether the session may seal more messages.

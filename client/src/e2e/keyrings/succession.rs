@@ -127,7 +127,7 @@ impl Keyrings {
             return Ok(true);
         }
         if !rooms[room].may_have_keyrings() {
-            return Ok(false);
+            return self.share_state(&mut rooms, room).await.map(|_| false);
         }
 
         let mut readers = self.verifier.read_audience(&mut rooms, room).await?.readers;

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use unibus_proto::feature::CLIENT_LEVEL;
+use bytes::Bytes;
+use unibus_proto::feature::ENVELOPES_LEVEL;
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::v1::{KeyringTerms, PutKeyringRequest};
@@ -26,7 +27,7 @@ use crate::{Error, ErrorCode};
 /// room's next publisher makes one additional read from the nodes.
 const CACHED_WRITING_KEYRINGS_MAX: usize = 1_024;
 /// The maximum number of attempts to store a keyring while the room's readers keep changing.
-const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
+pub(super) const KEYRING_STORE_ATTEMPTS_MAX: u32 = 16;
 
 /// The keyring with which this device publishes in one room, after it was stored on the nodes.
 pub(crate) struct WritingKeyring {
@@ -180,7 +181,7 @@ impl Keyrings {
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
         let Audience { room, terms, readers, stored_keyring_id, known_end_changes, .. } = audience;
-        let keyring = self.derive_keyring(room, terms, CLIENT_LEVEL)?;
+        let keyring = self.derive_keyring(room, terms, ENVELOPES_LEVEL)?;
         if stored_keyring_id != keyring.id()[..] {
             self.put_keyring(&keyring, &readers).await?;
         }
@@ -202,30 +203,38 @@ impl Keyrings {
         terms: KeyringTerms,
         client_level: u32,
     ) -> Result<Keyring, Error> {
-        Keyring::derive(self.client.identity(), self.client.cluster_id(), terms, client_level).ok_or_else(|| {
-            let message =
-                format!("room {room}: this device was added in another cluster; use an identity file of this one");
-            Error::new(ErrorCode::Invalid, message)
-        })
+        Keyring::derive(self.client.identity(), self.client.cluster_id(), terms, client_level)
+            .ok_or_else(|| other_cluster_error(room))
     }
 
     /// Stores a keyring on the nodes, with an encrypted copy of its secret for each reader except this device, which
     /// derives the secret.
     pub(crate) async fn put_keyring(&self, keyring: &Keyring, readers: &[ReaderKey]) -> Result<(), Error> {
         let own = self.client.identity().device_id();
+        let others: Vec<_> = readers.iter().filter(|reader| reader.device != own).cloned().collect();
+        self.put_with_wraps(keyring, &others, Bytes::new()).await
+    }
+
+    /// Stores a keyring with a wrap for each of `readers`. A naming keyring takes the place of the one that it `replaces`.
+    pub(super) async fn put_with_wraps(
+        &self,
+        keyring: &Keyring,
+        readers: &[ReaderKey],
+        replaces: Bytes,
+    ) -> Result<(), Error> {
         let wrapper = KeyringWrapper::new(self.client.identity());
         let mut rest = readers;
         loop {
             let (part, later) = rest.split_at(rest.len().min(WRAPS_PER_REQUEST_MAX));
             rest = later;
             // A member whose device has a malformed key does not hold up the others.
-            let wraps =
-                part.iter().filter(|reader| reader.device != own).filter_map(|reader| wrapper.wrap(keyring, reader));
+            let wraps = part.iter().filter_map(|reader| wrapper.wrap(keyring, reader));
             let request = PutKeyringRequest {
                 keyring: Some(keyring.locked.signed.clone()),
                 actor: Some(keyring.locked.actor.clone()),
                 wraps: wraps.collect(),
                 has_more: !rest.is_empty(),
+                replaces: replaces.clone(),
             };
             self.client.put_keyring(request).await?;
             if rest.is_empty() {
@@ -233,4 +242,9 @@ impl Keyrings {
             }
         }
     }
+}
+
+pub(super) fn other_cluster_error(room: RoomId) -> Error {
+    let message = format!("room {room}: this device was added in another cluster; use an identity file of this one");
+    Error::new(ErrorCode::Invalid, message)
 }

@@ -8,16 +8,14 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use prost::Message as _;
 use unibus_proto::code::Outcome;
 use unibus_proto::id::RoomId;
-use unibus_proto::v1::SealedBody;
 use unibus_trust::Roster;
 
 use super::{Letters, history};
 use crate::e2e::backup::room_keys;
-use crate::e2e::messages::attached::SplitBody;
 use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::messages::naming_key::NamingKey;
 use crate::e2e::messages::outbound::{
     KeyRecipients, OutboundSession, SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, members_changed_error,
 };
@@ -26,7 +24,7 @@ use crate::key_store::Records;
 use crate::message::outgoing::Outgoing;
 use crate::trust::recipients::Recipient;
 use crate::trust::rooms::VerifiedRooms;
-use crate::{Ack, Error, ErrorCode, Message, Receipt};
+use crate::{Ack, Error, ErrorCode, Receipt};
 
 /// The maximum number of messages that are encrypted per commit of the key store.
 const MESSAGES_PER_COMMIT_MAX: usize = 128;
@@ -71,6 +69,7 @@ impl ReadersCheck {
 /// The state of one attempt to encrypt and publish a list of messages in order, with their key sent in letters.
 struct PublishAttempt<'a> {
     room: RoomId,
+    names: Option<&'a NamingKey>,
     window: &'a dyn SendWindow,
     /// The monotonic time at which the publish began. The age of the cached list of readers is measured at this time
     /// instead of now, because with a distant cluster the list would expire before its verification has finished.
@@ -119,15 +118,15 @@ impl PublishAttempt<'_> {
 impl Letters {
     /// Encrypts and publishes messages in order, and sends their session key to the reading devices in device-to-device
     /// messages (letters). Sets `acks[i]` once `messages[i]` is stored. If members leave meanwhile, the messages that
-    /// were not stored yet are encrypted again for the remaining members. If the room switches to keyrings,
-    /// the call succeeds and leaves them without an acknowledgement.
+    /// were not stored yet are encrypted again for the remaining members. If the room switches to keyrings, or
+    /// if `names` may be outdated, the call succeeds and leaves them without an acknowledgement.
     ///
     /// `publish_started_at` is the monotonic time at which the caller began, before it waited for any lock.
     pub(crate) async fn publish(
         &mut self,
         rooms: &mut VerifiedRooms,
         window: &dyn SendWindow,
-        room: RoomId,
+        (room, names): (RoomId, Option<&NamingKey>),
         messages: &[&Outgoing],
         acks: &mut [Option<Ack>],
         publish_started_at: Duration,
@@ -143,6 +142,7 @@ impl Letters {
                 self.reader_checks.get(&room).filter(|checked| checked.is_valid(rooms, room, publish_started_at));
             let mut attempt = PublishAttempt {
                 room,
+                names,
                 window,
                 publish_started_at,
                 roster_height: earlier_check.map(|checked| checked.roster_height),
@@ -180,7 +180,7 @@ impl Letters {
                 return Ok(());
             }
             self.reader_checks.remove(&room);
-            if rooms.roster(room).is_some_and(Roster::uses_keyrings) {
+            if names.is_some() || rooms.roster(room).is_some_and(Roster::uses_keyrings) {
                 return Ok(());
             }
         }
@@ -331,13 +331,11 @@ impl Letters {
 
         let (chunk, rest) = attempt.unsealed.split_at(attempt.unsealed.len().min(MESSAGES_PER_COMMIT_MAX));
         attempt.unsealed = rest;
-        let history = Some(sealing.history);
-        let roster_height = attempt.roster_height;
-        attempt.sealed.extend(chunk.iter().map(|plaintext| {
-            let Message { headers, body } = plaintext.message.clone();
-            let sealed = sealing.seal(&author, room, &headers, SplitBody::of(platform, body), now_ms);
-            let sealed = SealedBody { history, roster_height, ..sealed };
-            let mut outgoing = plaintext.with_body(sealed.encode_to_vec());
+        attempt.sealed.extend(chunk.chunks(1).map(|alone| {
+            let mut run = sealing.seal(platform, (&author, room), attempt.names, alone, now_ms);
+            run.head.history = Some(sealing.history);
+            run.head.roster_height = attempt.roster_height;
+            let mut outgoing = run.into_outgoing(attempt.names, alone, false).swap_remove(0);
             // The room may have become forward secret since the message was queued.
             if let Some(id) = outgoing.id.as_mut() {
                 id.0.digest = None;

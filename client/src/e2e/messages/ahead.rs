@@ -7,7 +7,6 @@ use std::sync::{Arc, LazyLock};
 use std::thread;
 
 use bytes::Bytes;
-use prost::Message as _;
 use unibus_proto::v1::SealedBody;
 
 use super::inbound::{Decrypted, SessionCopy};
@@ -83,7 +82,7 @@ impl InboundSessions {
         let mut sessions = Vec::new();
         let mut sealed: Vec<(usize, Bytes)> = Vec::new();
         for message in messages {
-            let Ok(body) = SealedBody::decode(message.body.clone()) else { continue };
+            let Some(body) = message.sealed_body() else { continue };
             // The messages of a run share their ciphertext.
             if sealed.last().is_some_and(|(_, previous)| *previous == body.ciphertext) {
                 continue;
@@ -94,7 +93,7 @@ impl InboundSessions {
                     sessions.push(name.clone());
                     sessions.len() - 1
                 });
-                sealed.push((number, body.ciphertext));
+                sealed.push((number, body.ciphertext.clone()));
             }
         }
         if sealed.len() < 2 * MESSAGES_PER_THREAD_MIN {

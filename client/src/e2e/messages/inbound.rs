@@ -1,16 +1,21 @@
 //! Inbound Megolm sessions, with which this device decrypts and verifies messages, including its own.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::limits::SHOWN_ID_BYTES_MAX;
+use unibus_proto::run::{hash_parts, headers_hash};
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{
-    DeviceLetter, DeviceName, Header, RoomKey, RoomRole, SealedBody, SealedContent, SessionCert, SessionKey, SharedKey,
-    Signed,
+    DeviceLetter, DeviceName, Envelope, Header, RoomKey, RoomRole, SealedBody, SealedContent, SessionCert, SessionKey,
+    SharedKey, Signed,
 };
+use unibus_proto::validate::find_headers_violation;
 use unibus_trust::{Roster, verify_bundle};
 use vodozemac::megolm::{
     DecryptedMessage, DecryptionError, ExportedSessionKey, InboundGroupSession, InboundGroupSessionPickle,
@@ -18,10 +23,11 @@ use vodozemac::megolm::{
 };
 
 use super::attached;
-use super::hash::hash_parts;
 use super::run::{self, PairCache};
 use super::seen::{SeenMessages, SessionPlace, ShortHash, Sighting};
+use crate::Received;
 use crate::error::refusal::Refusal;
+use crate::message::seal::{ReasonSeed, RunRecord, Seal, SealState};
 
 pub(crate) const ALGORITHM: &str = "megolm1";
 
@@ -31,6 +37,8 @@ pub(crate) const EPHEMERAL_SKEW_MAX_MS: u64 = 5 * 60 * 1_000;
 /// The largest head of a run that a session keeps. An honest one is far smaller, and a sender must not fill the memory
 /// of readers.
 const CACHED_HEAD_BYTES_MAX: usize = 1 << 10;
+/// The number of messages in a run of the earlier format, which has no envelopes.
+const BARE_RUN_COUNTS: RangeInclusive<u32> = 2..=32;
 
 /// The key and the state for decrypting the messages that one device has encrypted in one Megolm session. It also
 /// detects replays of those messages.
@@ -59,13 +67,12 @@ pub(crate) struct InboundSession {
     ahead: BTreeMap<Bytes, Decrypted>,
     /// The head of the run that was read last, with its ciphertext. The run's other messages carry the same bytes.
     #[serde(skip)]
-    last_head: Option<Box<(Vec<u8>, Decrypted)>>,
+    last_head: Option<(Vec<u8>, Arc<Decrypted>)>,
     #[serde(skip)]
     pairs: PairCache,
 }
 
 /// A Megolm message whose signature was verified.
-#[derive(Clone)]
 pub(crate) struct Decrypted {
     index: u32,
     hash: ShortHash,
@@ -104,8 +111,38 @@ pub(crate) struct ReportedMessage<'a> {
     pub user: &'a str,
     pub device: &'a [u8],
     pub headers: &'a [Header],
+    /// The record in which the message came, with its position there. `None` for a single message.
+    pub record: Option<(&'a RunRecord, u32)>,
     /// The sequence from which the reader has read the room's messages without a gap, up to this message.
     pub read_from: u64,
+}
+
+/// The content of a message that was decrypted and verified.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Plaintext {
+    pub body: Bytes,
+    /// The headers and the id of the envelope. `None` in an earlier format, whose headers are those that the node delivers.
+    pub labels: Option<(Vec<Header>, String)>,
+    pub seed: Option<ReasonSeed>,
+}
+
+impl Plaintext {
+    /// Decodes an envelope. Returns `None` unless it is within the limits that nodes enforce in a plaintext room.
+    pub fn of_envelope(encoded: Bytes, seed: Option<ReasonSeed>) -> Option<Self> {
+        let Envelope { headers, id, body } = Envelope::decode(encoded).ok()?;
+        let is_valid = find_headers_violation(&headers).is_none() && id.len() <= SHOWN_ID_BYTES_MAX;
+        is_valid.then_some(Self { body, labels: Some((headers, id)), seed })
+    }
+
+    /// Puts the content into the message as which it was delivered.
+    pub fn replace_in(self, message: &mut Received) {
+        message.body = self.body;
+        message.seal = Seal(self.seed.map_or(SealState::None, SealState::Opened));
+        if let Some((headers, id)) = self.labels {
+            message.headers = headers;
+            message.id = Some(id).filter(|id| !id.is_empty());
+        }
+    }
 }
 
 impl InboundSession {
@@ -292,29 +329,31 @@ impl InboundSession {
         self.ahead = opened;
     }
 
-    fn decrypt(&mut self, ciphertext: &[u8]) -> Result<Decrypted, Refusal> {
-        if let Some((_, head)) = self.last_head.as_deref().filter(|(known, _)| known == ciphertext) {
+    fn decrypt(&mut self, ciphertext: &[u8]) -> Result<Arc<Decrypted>, Refusal> {
+        if let Some((_, head)) = self.last_head.as_ref().filter(|(known, _)| known == ciphertext) {
             return Ok(head.clone());
         }
-        let decrypted = match self.ahead.remove(ciphertext) {
+        let decrypted = Arc::new(match self.ahead.remove(ciphertext) {
             Some(decrypted) => decrypted,
             None => decrypt_with(&mut self.session, ciphertext)?,
-        };
-        if decrypted.content.run.is_some() && ciphertext.len() <= CACHED_HEAD_BYTES_MAX {
-            self.last_head = Some(Box::new((ciphertext.to_vec(), decrypted.clone())));
+        });
+        if has_several_messages(&decrypted.content) && ciphertext.len() <= CACHED_HEAD_BYTES_MAX {
+            self.last_head = Some((ciphertext.to_vec(), decrypted.clone()));
         }
         Ok(decrypted)
     }
 
-    /// Decrypts and verifies a message, and returns its body. The refusal is that of the first check that fails.
+    /// Decrypts and verifies a message. `sealed` is its body, or the head of its record. The refusal is that of the first
+    /// check that fails.
     pub fn open(
         &mut self,
         shown: &ReportedMessage<'_>,
         sealed: &SealedBody,
         roster: &Roster,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Plaintext, Refusal> {
         self.check_sender(shown, sealed, roster)?;
-        let Decrypted { index, hash, content } = self.decrypt(&sealed.ciphertext)?;
+        let head = self.decrypt(&sealed.ciphertext)?;
+        let Decrypted { index, hash, content } = &*head;
         let is_bound = content.room_id == shown.room.0[..]
             && content.user == shown.user
             && content.device_id == shown.device
@@ -322,22 +361,56 @@ impl InboundSession {
         if !is_bound {
             return Err(Refusal::Misbound);
         }
-        let body = open_body(&content, sealed, shown.headers, &mut self.pairs).ok_or(Refusal::Misbound)?;
-        if self.reveals_fork(&content, shown) {
+        let (position, plaintext) = self.open_content(&head, shown, sealed).ok_or(Refusal::Misbound)?;
+        if self.reveals_fork(content, shown) {
             return Err(Refusal::Forked);
         }
         if shown.ephemeral_now_ms.is_some_and(|now| now.abs_diff(content.sealed_ms) > EPHEMERAL_SKEW_MAX_MS) {
             return Err(Refusal::Stale);
         }
 
-        let place = SessionPlace { index, position: sealed.run.as_ref().map_or(0, |place| place.position) };
+        let place = SessionPlace { index: *index, position };
         let is_ephemeral = shown.ephemeral_now_ms.is_some();
-        let sighting = Sighting { place, megolm_hash: hash, sequence: shown.sequence, is_ephemeral };
-        match content.run {
-            Some(_) => self.seen.record_in_run(sighting)?,
-            None => self.seen.record_single(sighting)?,
+        let sighting = Sighting { place, megolm_hash: *hash, sequence: shown.sequence, is_ephemeral };
+        match has_several_messages(content) {
+            true => self.seen.record_in_run(sighting)?,
+            false => self.seen.record_single(sighting)?,
         }
-        Ok(body)
+        Ok(plaintext)
+    }
+
+    /// Returns the position and the content of a message, or `None` unless the signed `head` covers exactly what the node
+    /// has delivered.
+    fn open_content(
+        &mut self,
+        head: &Decrypted,
+        shown: &ReportedMessage<'_>,
+        sealed: &SealedBody,
+    ) -> Option<(u32, Plaintext)> {
+        let content = &head.content;
+        // A head has the fields of one format only, or else clients of different versions could open it to different bodies.
+        let bare_fields = [&content.headers_hash, &content.body, &content.attached_key, &content.attached_hash];
+        let is_run = bare_fields.iter().all(|field| field.is_empty());
+        match (&content.envelopes, &content.run, shown.record) {
+            (Some(run), None, record) if is_run => {
+                let opened = match record {
+                    Some((record, position)) => run::open_in_record(run, record, position)?,
+                    None => run::open_single(run, sealed, shown.headers, &mut self.pairs)?,
+                };
+                Some((opened.position, Plaintext::of_envelope(opened.plaintext, Some(opened.seed))?))
+            }
+            (None, Some(run), None) if is_run && BARE_RUN_COUNTS.contains(&run.count) => {
+                let opened = run::open_single(run, sealed, shown.headers, &mut self.pairs)?;
+                Some((opened.position, Plaintext { body: opened.plaintext, labels: None, seed: Some(opened.seed) }))
+            }
+            (None, None, None) if sealed.run.is_none() && content.headers_hash[..] == headers_hash(shown.headers) => {
+                let body = attached::open_body(content, &sealed.attached)?;
+                let key = sha256(&self.session.export_at(head.index)?.to_bytes());
+                let seed = Some(ReasonSeed::new(&key, sealed.ciphertext.last_chunk()?));
+                Some((0, Plaintext { body, labels: None, seed }))
+            }
+            _ => None,
+        }
     }
 
     /// Checks that the session belongs to the device that the nodes name as the sender, and that its user could publish
@@ -375,15 +448,8 @@ impl InboundSession {
     }
 }
 
-/// Returns the plaintext body of a message, or `None` unless the signed `content` covers its body and its headers.
-fn open_body(content: &SealedContent, sealed: &SealedBody, headers: &[Header], pairs: &mut PairCache) -> Option<Bytes> {
-    let Some(run) = &content.run else {
-        let is_single = sealed.run.is_none() && content.headers_hash[..] == headers_hash(headers)[..];
-        return is_single.then(|| attached::open_body(content, &sealed.attached))?;
-    };
-    // Or else a client that does not know runs could open the same message to another body.
-    let single_fields = [&content.headers_hash, &content.body, &content.attached_key, &content.attached_hash];
-    single_fields.iter().all(|field| field.is_empty()).then(|| run::open_with_cache(run, sealed, headers, pairs))?
+fn has_several_messages(head: &SealedContent) -> bool {
+    head.envelopes.as_ref().or(head.run.as_ref()).is_some_and(|run| run.count > 1)
 }
 
 /// Decodes the id of a Megolm session, which is its public key, from vodozemac's base64 text.
@@ -393,15 +459,6 @@ pub(crate) fn decode_session_id(text: &str) -> Option<[u8; 32]> {
 
 fn short_hash(ciphertext: &[u8]) -> ShortHash {
     hash_parts(&[ciphertext])[..16].try_into().expect("half of it")
-}
-
-pub(crate) fn headers_hash(headers: &[Header]) -> [u8; 32] {
-    let lengths = headers.iter().map(Message::encoded_len);
-    let mut encoded: Vec<u8> = Vec::with_capacity(lengths.map(|it| prost::length_delimiter_len(it) + it).sum());
-    for header in headers {
-        header.encode_length_delimited(&mut encoded).expect("a vector grows");
-    }
-    hash_parts(&[&encoded[..]])
 }
 
 /// Formats bytes as lower-case hexadecimal digits.

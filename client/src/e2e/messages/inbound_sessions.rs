@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use bytes::Bytes;
 use unibus_proto::id::{DeviceId, RoomId};
 use unibus_proto::v1::SealedBody;
 use unibus_trust::Roster;
 
-use super::inbound::{Hex, InboundSession, ReportedMessage};
+use super::inbound::{Hex, InboundSession, Plaintext, ReportedMessage};
 use crate::error::refusal::Refusal;
 use crate::key_store::Records;
+use crate::message::seal::SealState;
 use crate::trust::verifier::Verifier;
 use crate::{Error, Received};
 
@@ -115,7 +115,7 @@ impl InboundSessions {
         sealed: &SealedBody,
         roster: Option<&Roster>,
         now_ms: u64,
-    ) -> Result<Bytes, Refusal> {
+    ) -> Result<Plaintext, Refusal> {
         let read_from = self.read_range_start(message.room_id, message.roster_sequence());
         let (Some(opening), Some(roster)) = (self.sessions.get_mut(name), roster) else {
             return Err(Refusal::KeyPending);
@@ -131,6 +131,10 @@ impl InboundSessions {
             user: &message.user,
             device: &message.device.0,
             headers: &message.headers,
+            record: match &message.seal.0 {
+                SealState::InRecord(record, position) => Some((record, *position)),
+                _ => None,
+            },
             read_from,
         };
         opening.open(&shown, sealed, roster)

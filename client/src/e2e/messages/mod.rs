@@ -2,10 +2,12 @@
 
 pub(crate) mod ahead;
 pub(crate) mod attached;
-mod hash;
 pub(crate) mod inbound;
 pub(crate) mod inbound_sessions;
+pub(crate) mod kdf;
+pub(crate) mod naming_key;
 pub(crate) mod outbound;
+pub(crate) mod reason;
 pub(crate) mod run;
 pub(crate) mod seen;
 pub(crate) mod signed;

@@ -8,16 +8,20 @@ use bytes::Bytes;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 use unibus_host::files::Identity;
+use unibus_proto::envelope::IdKind;
 use unibus_proto::id::{ClusterId, RoomId};
-use unibus_proto::v1::{DeviceName, Header, Run, SealedBody, SealedContent, SessionCert, SessionKey, Signed};
+use unibus_proto::run::{Salt, Tree};
+use unibus_proto::v1::{DeviceName, RunItem, SealedBody, SealedContent, SealedRun, SessionCert, SessionKey, Signed};
 use unibus_trust::Roster;
 use vodozemac::megolm::{GroupSession, GroupSessionPickle, SessionConfig};
 
-use super::attached::SplitBody;
-use super::hash::hash_parts;
-use super::inbound::{ALGORITHM, Hex, decode_session_id, headers_hash};
+use super::inbound::{ALGORITHM, Hex, decode_session_id};
+use super::naming_key::{NamingKey, shown_headers};
+use super::run::{RunPlaintext, encrypt_run};
 use super::seen::SessionPlace;
 use crate::key_store::Records;
+use crate::message::outgoing::Outgoing;
+use crate::transport::platform::SharedPlatform;
 use crate::{Error, ErrorCode};
 
 /// The number of messages after which an encryption session is replaced. In a large room the limit is instead
@@ -218,36 +222,34 @@ impl OutboundSession {
         SessionKey { cert: Some(self.given.cert()), key, exported: Bytes::new() }
     }
 
-    /// Encrypts a message. If the session lives in the key store, save it before sending the message.
+    /// Encrypts up to 64 messages as a run. `names` hashes their ids and headers, and may be missing only if they need no
+    /// naming key or the room is ephemeral. If the session lives in the key store, save it before sending the messages.
     pub fn seal(
         &mut self,
-        author: &DeviceName,
-        room: RoomId,
-        headers: &[Header],
-        body: impl Into<SplitBody>,
+        platform: &SharedPlatform,
+        (author, room): (&DeviceName, RoomId),
+        names: Option<&NamingKey>,
+        plaintexts: &[&Outgoing],
         now_ms: u64,
-    ) -> SealedBody {
-        let SplitBody { inside, attached, key } = body.into();
-        let content = SealedContent {
-            headers_hash: Bytes::copy_from_slice(&headers_hash(headers)),
-            body: inside,
-            attached_hash: if attached.is_empty() {
-                Bytes::new()
-            } else {
-                hash_parts(&[&attached[..]]).to_vec().into()
-            },
-            attached_key: key,
-            ..self.content_without_body(author, room, now_ms)
+    ) -> EncryptedRun {
+        let mut secrets = vec![Salt::default(); plaintexts.len() + 2];
+        platform.fill_random(secrets.as_flattened_mut());
+        let (key, salts) = secrets.split_at(2);
+        let prepare = |(plaintext, salt): (&&Outgoing, &Salt)| RunPlaintext {
+            envelope: plaintext.envelope(),
+            shown_headers: shown_headers(names, &plaintext.message.headers),
+            salt: *salt,
         };
-        SealedBody { attached, ..self.encrypt(&content) }
+        let key = key.as_flattened().try_into().expect("two salts are as long as a key");
+        let (run, items, tree) = encrypt_run(key, plaintexts.iter().zip(salts).map(prepare).collect());
+
+        let content = SealedContent { envelopes: Some(run), ..self.content_without_body(author, room, now_ms) };
+        let naming_key = names.map_or(0, |names| names.tag);
+        let head = SealedBody { has_envelope: true, naming_key, ..self.encrypt(&content) };
+        EncryptedRun { head, items, tree }
     }
 
-    /// Encrypts the head of a run, and returns the fields that all messages of the run share.
-    pub fn seal_head(&mut self, author: &DeviceName, room: RoomId, run: Run, now_ms: u64) -> SealedBody {
-        self.encrypt(&SealedContent { run: Some(run), ..self.content_without_body(author, room, now_ms) })
-    }
-
-    fn content_without_body(&self, author: &DeviceName, room: RoomId, now_ms: u64) -> SealedContent {
+    pub fn content_without_body(&self, author: &DeviceName, room: RoomId, now_ms: u64) -> SealedContent {
         let (stored_place, stored_sequence) = self.stored.unwrap_or_default();
         SealedContent {
             room_id: room.to_bytes(),
@@ -262,11 +264,37 @@ impl OutboundSession {
         }
     }
 
-    fn encrypt(&mut self, content: &SealedContent) -> SealedBody {
+    pub fn encrypt(&mut self, content: &SealedContent) -> SealedBody {
         let ciphertext = self.session.encrypt(content.encode_to_vec()).to_bytes().into();
         let session_id = self.id.get_or_init(|| self.id().into()).clone();
         self.sealed += 1;
         SealedBody { session_id, epoch: self.epoch, ciphertext, ..SealedBody::default() }
+    }
+}
+
+/// The messages of a run, encrypted. The caller adds to `head` how readers find the session's key.
+pub(crate) struct EncryptedRun {
+    pub head: SealedBody,
+    items: Vec<RunItem>,
+    tree: Tree,
+}
+
+impl EncryptedRun {
+    /// Returns what is sent for each of the run's `plaintexts`. With `as_record`, several messages share one record.
+    pub fn into_outgoing(self, names: Option<&NamingKey>, plaintexts: &[&Outgoing], as_record: bool) -> Vec<Outgoing> {
+        let run = SealedRun { head: Some(self.head), items: self.items };
+        let record = (as_record && plaintexts.len() > 1).then(|| Bytes::from(run.encode_to_vec()));
+        let outgoing = |(position, plaintext): (usize, &&Outgoing)| {
+            let id = plaintext.id.as_ref().zip(names).map(|(id, names)| names.hash_id(id, IdKind::Message));
+            let Some(record) = &record else {
+                let single = self.tree.single(&run, position);
+                return plaintext.sealed_as(crate::Message { headers: single.headers, body: single.body }, id);
+            };
+            let mut outgoing = plaintext.sealed_as(record.clone().into(), id);
+            outgoing.run_position = Some(position as u32);
+            outgoing
+        };
+        plaintexts.iter().enumerate().map(outgoing).collect()
     }
 }
 

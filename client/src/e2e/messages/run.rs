@@ -1,112 +1,131 @@
 //! Runs: messages that share one Megolm message, their head, and so one signature. The head holds the key of their
-//! bodies and the root of a hash tree over them. Every member has that key, so only the tree proves the sender.
+//! envelopes and the root of a hash tree over them. Every member has that key, so only the tree proves the sender.
 
 use bytes::Bytes;
+use prost::Message as _;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use unibus_proto::v1::{Header, Run, RunPlace, SealedBody};
+use unibus_proto::limits::RUN_MESSAGES_MAX;
+use unibus_proto::run::{Hash, Salt, Tree, inner_hash, leaf_hash};
+use unibus_proto::v1::{Envelope, Header, Run, RunItem, RunPlace, SealedBody};
 
-use super::hash::{Hash, hash_parts};
-use super::inbound::headers_hash;
-use crate::Message;
+use crate::message::seal::{ReasonSeed, RunRecord};
 
-/// The smallest run. A message alone gains nothing from a head.
-pub(crate) const RUN_MESSAGES_MIN: usize = 2;
-/// The largest run. The signature is then a small part of the work, and each doubling adds 32 bytes to every message.
-pub(crate) const RUN_MESSAGES_MAX: usize = 32;
-/// Bodies are padded to a multiple of this many bytes, so that they show no more of their length than under Megolm.
+/// Plaintexts are padded to a multiple of this many bytes, so that they show no more of their length than under Megolm.
 const PADDING_BLOCK_BYTES: usize = 16;
 const PADDING_MARK: u8 = 0x80;
-const LEAF_PREFIX: u8 = 0;
-const INNER_PREFIX: u8 = 1;
+const TAG_BYTES: usize = 16;
 
-/// Random bytes in a message's leaf. They are erased with the message, so its siblings cannot confirm a guess of it.
-type Salt = [u8; 16];
+/// A message that is ready for the encryption of its run.
+pub struct RunPlaintext {
+    /// What is encrypted.
+    pub envelope: Envelope,
+    /// The headers that nodes get.
+    pub shown_headers: Vec<Header>,
+    /// Random bytes that are used for nothing else.
+    pub salt: Salt,
+}
 
-/// Encrypts messages under `key`, which must be used for nothing else. Returns the content of their head, and their
-/// bodies with only `attached` and `run` set.
+/// Encrypts messages under `key`, which must be used for nothing else. Returns the content of their head, the messages,
+/// and the tree over them.
 ///
 /// # Panics
 ///
-/// If there are fewer than 2 or more than 32 messages.
-pub fn seal_run_messages(key: [u8; 32], messages: &[(&Message, [u8; 16])]) -> (Run, Vec<SealedBody>) {
-    assert!((RUN_MESSAGES_MIN..=RUN_MESSAGES_MAX).contains(&messages.len()), "readers would refuse the run");
+/// If there is no message, or more than 64.
+pub fn encrypt_run(key: [u8; 32], messages: Vec<RunPlaintext>) -> (Run, Vec<RunItem>, Tree) {
+    assert!((1..=RUN_MESSAGES_MAX).contains(&messages.len()), "readers would refuse the run");
     let cipher = run_cipher(&key).expect("the cipher's keys have 32 bytes");
-    let mut leaves = Vec::with_capacity(messages.len());
-    let mut ciphertexts = Vec::with_capacity(messages.len());
-    for (position, (message, salt)) in (0..).zip(messages) {
-        let padded_len = padded_length(message.body.len());
-        let mut ciphertext = Vec::with_capacity(padded_len + CHACHA20_POLY1305.tag_len());
-        ciphertext.extend_from_slice(&message.body);
-        ciphertext.push(PADDING_MARK);
-        ciphertext.resize(padded_len, 0);
-        cipher.seal_in_place_append_tag(nonce_at(position), Aad::empty(), &mut ciphertext).expect("a body is short");
-        leaves.push(leaf_hash(position, salt, &message.headers, &ciphertext));
-        ciphertexts.push(ciphertext);
+    let item_bytes =
+        |message: &RunPlaintext| size_of::<Salt>() + padded_length(message.envelope.encoded_len()) + TAG_BYTES;
+    let mut buffer = Vec::with_capacity(messages.iter().map(item_bytes).sum());
+    for (position, message) in (0..).zip(&messages) {
+        buffer.extend_from_slice(&message.salt);
+        let start = buffer.len();
+        message.envelope.encode_raw(&mut buffer);
+        pad(&mut buffer, start);
+        let tag = cipher.seal_in_place_separate_tag(nonce_at(position), Aad::empty(), &mut buffer[start..]);
+        buffer.extend_from_slice(tag.expect("a message is short").as_ref());
     }
 
-    let tree = Tree::over(leaves);
-    let bodies = ciphertexts.into_iter().zip(messages).enumerate().map(|(position, (ciphertext, (_, salt)))| {
-        let place =
-            RunPlace { position: position as u32, salt: Bytes::copy_from_slice(salt), path: tree.path_of(position) };
-        SealedBody { attached: ciphertext.into(), run: Some(place), ..SealedBody::default() }
-    });
-    let bodies = bodies.collect();
-    let run = Run { key: Bytes::copy_from_slice(&key), root: tree.root(), count: messages.len() as u32 };
-    (run, bodies)
+    let mut rest = Bytes::from(buffer);
+    let to_item = |message: RunPlaintext| {
+        let mut ciphertext = rest.split_to(item_bytes(&message));
+        RunItem { salt: ciphertext.split_to(size_of::<Salt>()), headers: message.shown_headers, ciphertext }
+    };
+    let items: Vec<_> = messages.into_iter().map(to_item).collect();
+    let tree = Tree::over(&items).expect("there are messages with salts");
+    let run = Run { key: key.to_vec().into(), root: tree.root().to_vec().into(), count: items.len() as u32 };
+    (run, items, tree)
 }
 
-/// Returns the body of a message of `run`, or `None` unless the run's root covers exactly this message at its position.
+/// A message of a run that was verified and decrypted.
+pub(crate) struct OpenedItem {
+    pub position: u32,
+    pub plaintext: Bytes,
+    pub seed: ReasonSeed,
+}
+
+/// Returns the plaintext of a single message of `run`, or `None` unless the run's root covers exactly this message at its
+/// position.
 pub fn open_run_message(run: &Run, sealed: &SealedBody, headers: &[Header]) -> Option<Bytes> {
-    open_with_cache(run, sealed, headers, &mut PairCache::default())
+    open_single(run, sealed, headers, &mut PairCache::default()).map(|opened| opened.plaintext)
 }
 
 /// Like [`open_run_message`], and faster if `pairs` was last used for a neighbour of the message.
-pub(crate) fn open_with_cache(
+pub(crate) fn open_single(
     run: &Run,
     sealed: &SealedBody,
     headers: &[Header],
     pairs: &mut PairCache,
-) -> Option<Bytes> {
+) -> Option<OpenedItem> {
     let RunPlace { position, salt, path } = sealed.run.as_ref()?;
-    let has_place = (RUN_MESSAGES_MIN..=RUN_MESSAGES_MAX).contains(&(run.count as usize)) && *position < run.count;
-    let leaf = leaf_hash(*position, salt[..].try_into().ok()?, headers, &sealed.attached);
-    if !has_place || root_above(leaf, *position, run.count, path, pairs)?[..] != run.root[..] {
+    let salt = salt[..].try_into().ok()?;
+    let leaf = leaf_hash(*position, salt, headers, &sealed.attached);
+    if !has_position(run, *position) || root_above(leaf, *position, run.count, path, pairs)?[..] != run.root[..] {
         return None;
     }
+    decrypt(run, *position, salt, &sealed.attached)
+}
 
-    let mut body = sealed.attached.to_vec();
-    let padded = run_cipher(&run.key)?.open_in_place(nonce_at(*position), Aad::empty(), &mut body).ok()?;
+/// Decrypts the message at `position` of a record. Returns `None` unless the record has exactly the messages of `run`.
+pub(crate) fn open_in_record(run: &Run, record: &RunRecord, position: u32) -> Option<OpenedItem> {
+    if !has_position(run, position) || record.items.len() != run.count as usize || record.root()?[..] != run.root[..] {
+        return None;
+    }
+    let item = &record.items[position as usize];
+    decrypt(run, position, item.salt[..].try_into().ok()?, &item.ciphertext)
+}
+
+fn has_position(run: &Run, position: u32) -> bool {
+    position < run.count && run.count as usize <= RUN_MESSAGES_MAX
+}
+
+fn decrypt(run: &Run, position: u32, salt: &Salt, ciphertext: &[u8]) -> Option<OpenedItem> {
+    let mut plaintext = ciphertext.to_vec();
+    let padded = run_cipher(&run.key)?.open_in_place(nonce_at(position), Aad::empty(), &mut plaintext).ok()?;
+    let length = unpadded_length(padded)?;
+    plaintext.truncate(length);
+    Some(OpenedItem {
+        position,
+        plaintext: plaintext.into(),
+        seed: ReasonSeed::new(run.key[..].try_into().ok()?, salt),
+    })
+}
+
+/// Pads the plaintext that begins at `start` and ends with `buffer`.
+pub(super) fn pad(buffer: &mut Vec<u8>, start: usize) {
+    let end = start + padded_length(buffer.len() - start);
+    buffer.push(PADDING_MARK);
+    buffer.resize(end, 0);
+}
+
+/// Returns the length of a plaintext before [`pad`], or `None` if it lacks exactly that padding.
+pub(super) fn unpadded_length(padded: &[u8]) -> Option<usize> {
     let is_end = |at: &usize| padded[*at] == PADDING_MARK && padded.len() == padded_length(*at);
-    let length = padded.iter().rposition(|byte| *byte != 0).filter(is_end)?;
-    body.truncate(length);
-    Some(body.into())
+    padded.iter().rposition(|byte| *byte != 0).filter(is_end)
 }
 
-fn padded_length(body_bytes: usize) -> usize {
-    (body_bytes + 1).next_multiple_of(PADDING_BLOCK_BYTES)
-}
-
-/// The levels of a hash tree, from the leaves to the root.
-struct Tree(Vec<Vec<Hash>>);
-
-impl Tree {
-    fn over(leaves: Vec<Hash>) -> Self {
-        let parent = |pair: &[Hash]| pair.get(1).map_or(pair[0], |right| inner_hash(&pair[0], right));
-        let above = |level: &Vec<Hash>| (level.len() > 1).then(|| level.chunks(2).map(parent).collect());
-        Self(std::iter::successors(Some(leaves), above).collect())
-    }
-
-    fn root(&self) -> Bytes {
-        Bytes::copy_from_slice(&self.0[self.0.len() - 1][0])
-    }
-
-    fn path_of(&self, position: usize) -> Bytes {
-        let mut path = Vec::with_capacity(self.0.len() * size_of::<Hash>());
-        for partner in self.0.iter().enumerate().filter_map(|(height, level)| level.get((position >> height) ^ 1)) {
-            path.extend_from_slice(partner);
-        }
-        path.into()
-    }
+fn padded_length(bytes: usize) -> usize {
+    (bytes + 1).next_multiple_of(PADDING_BLOCK_BYTES)
 }
 
 /// The pair that was hashed last at each step of a path, with its hash. Neighbours share most of their pairs, so a run
@@ -146,14 +165,6 @@ fn root_above(leaf: Hash, mut position: u32, mut count: u32, mut path: &[u8], pa
         count = count.div_ceil(2);
     }
     path.is_empty().then_some(hash)
-}
-
-fn leaf_hash(position: u32, salt: &Salt, headers: &[Header], ciphertext: &[u8]) -> Hash {
-    hash_parts(&[&[LEAF_PREFIX], &position.to_be_bytes(), salt, &headers_hash(headers), ciphertext])
-}
-
-fn inner_hash(left: &Hash, right: &Hash) -> Hash {
-    hash_parts(&[&[INNER_PREFIX], left, right])
 }
 
 fn run_cipher(key: &[u8]) -> Option<LessSafeKey> {

@@ -32,9 +32,9 @@ pub(crate) struct Sighting {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct SeenMessages {
-    /// For the index of each message outside of a run: its sequence and its hash.
+    /// For the index of each message that has its head to itself: its sequence and its hash.
     singles: BTreeMap<u32, (u64, ShortHash)>,
-    /// The hash of each run's head, by its index. Runs occur under keyrings, whose sessions are never saved.
+    /// The hash of each longer run's head, by its index. Such runs occur under keyrings, whose sessions are never saved.
     #[serde(skip)]
     heads: BTreeMap<u32, ShortHash>,
     /// The sequence of each message of a run.
@@ -54,14 +54,14 @@ impl SeenMessages {
         single.map(|(sequence, _)| sequence).or_else(|| self.in_runs.get(&place)).copied()
     }
 
-    /// Records a message outside of a run, unless it contradicts an earlier one.
+    /// Records a message that has its head to itself, unless it contradicts an earlier one.
     pub fn record_single(&mut self, seen: Sighting) -> Result<(), Refusal> {
         self.check_index(&seen)?;
         self.singles.insert(seen.place.index, (seen.sequence, seen.megolm_hash));
         Ok(())
     }
 
-    /// Records a message of a run, unless it contradicts an earlier one.
+    /// Records a message of a longer run, unless it contradicts an earlier one.
     pub fn record_in_run(&mut self, seen: Sighting) -> Result<(), Refusal> {
         self.check_index(&seen)?;
         let is_sibling = |(place, _): &(&SessionPlace, &u64)| place.index == seen.place.index;

@@ -1,6 +1,5 @@
 //! Opens received messages: finds out how a message is protected, has its key found, and decrypts and verifies it.
 
-use bytes::Bytes;
 use prost::Message as _;
 use unibus_macros::compiled_once;
 use unibus_proto::ended::KeyId;
@@ -13,7 +12,7 @@ use unibus_trust::Roster;
 use super::{Sealer, SealerState};
 use crate::e2e::messages::Opened;
 use crate::e2e::messages::ahead::ParallelDecryption;
-use crate::e2e::messages::inbound::InboundSession;
+use crate::e2e::messages::inbound::{InboundSession, Plaintext};
 use crate::e2e::messages::inbound_sessions::session_cache_key;
 use crate::e2e::state::firings;
 use crate::error::refusal::Refusal;
@@ -73,6 +72,8 @@ impl Sealer {
             }
             state = self.state.lock().await;
         }
+        // Only the sender can state an id here.
+        message.id = None;
         if firings::is_firing(&message) {
             let opened = self.open_firing(&mut state, message).await?;
             return Ok(self.mark_if_not_shared(&state, opened));
@@ -86,11 +87,15 @@ impl Sealer {
             _ if message.ephemeral => {}
             _ => state.sessions.extend_read_range(message.room_id, message.sequence.0),
         }
-        if opened.is_ok() && self.is_unverified_guest(&state, &message).await? {
-            message.mark_unverified();
-        }
         Ok(match opened {
-            Ok(body) => Opened { message: Received { body, ..message }, refusal: None, is_plain: false },
+            Ok(plaintext) => {
+                let is_unverified = self.is_unverified_guest(&state, &message).await?;
+                plaintext.replace_in(&mut message);
+                if is_unverified {
+                    message.mark_unverified();
+                }
+                Opened { message, refusal: None, is_plain: false }
+            }
             Err(refusal) => {
                 self.mark_if_not_shared(&state, Opened { message, refusal: Some(refusal), is_plain: false })
             }
@@ -108,7 +113,9 @@ impl Sealer {
         }
     }
 
-    async fn open_signed(&self, state: &mut SealerState, message: Received) -> Result<Opened, Error> {
+    async fn open_signed(&self, state: &mut SealerState, mut message: Received) -> Result<Opened, Error> {
+        // No signature covers an id.
+        message.id = None;
         if firings::is_firing(&message) {
             return self.open_firing(state, message).await;
         }
@@ -131,8 +138,8 @@ impl Sealer {
             return Ok(false);
         }
         let Ok(user) = message.user.parse() else { return Ok(true) };
-        let name = SealedBody::decode(message.body.clone()).map(|sealed| session_cache_key(message, &sealed));
-        let shown = name.ok().and_then(|name| state.sessions.get(&name)).map(InboundSession::fingerprint);
+        let name = message.sealed_body().map(|sealed| session_cache_key(message, &sealed));
+        let shown = name.and_then(|name| state.sessions.get(&name)).map(InboundSession::fingerprint);
         if shown == Some(sha256(self.client.identity().user_key.as_bytes())) && user == self.client.identity().handle {
             return Ok(false);
         }
@@ -150,8 +157,8 @@ impl Sealer {
         &self,
         state: &mut SealerState,
         message: &Received,
-    ) -> Result<Result<Bytes, Refusal>, Error> {
-        let Ok(sealed) = SealedBody::decode(message.body.clone()) else { return Ok(Err(Refusal::NotEncrypted)) };
+    ) -> Result<Result<Plaintext, Refusal>, Error> {
+        let Some(sealed) = message.sealed_body() else { return Ok(Err(Refusal::NotEncrypted)) };
         let SealerState { rooms, sessions, keyrings, letters, .. } = state;
         self.verifier.load_roster(rooms, message.room_id).await?;
         let id = session_cache_key(message, &sealed);

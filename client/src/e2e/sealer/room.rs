@@ -9,9 +9,10 @@ use unibus_trust::Roster;
 
 use super::{Sealer, SealerState};
 use crate::e2e::digest::Digester;
+use crate::e2e::keyrings::naming::RoomNames;
 use crate::e2e::keyrings::session::KeyringSession;
 use crate::e2e::letters::publishing::SendWindow;
-use crate::e2e::messages::seen::SessionPlace;
+use crate::e2e::messages::naming_key::NamingKey;
 use crate::message::outgoing::Outgoing;
 use crate::trust::verifier::LookupPurpose;
 use crate::{Ack, Error};
@@ -80,25 +81,21 @@ impl RoomSealer {
         self.sealer.keyrings.retire_session(session);
     }
 
-    /// Encrypts one message, or several as a run. Returns the encrypted messages with their places in the session.
-    pub fn seal(
-        &self,
-        session: &mut KeyringSession,
-        plaintexts: &[&Outgoing],
-        now_ms: u64,
-    ) -> Vec<(Outgoing, SessionPlace)> {
-        session.seal(&self.sealer.client.core.platform, plaintexts, now_ms)
+    /// Returns the room's naming key, which hashes ids and headers. The room must be a stored one.
+    pub async fn naming_key(&self) -> Result<Arc<RoomNames>, Error> {
+        self.sealer.keyrings.naming_key(&mut self.sealer.state.lock().await.rooms, self.room).await
     }
 
     /// Publishes messages whose key travels in letters. See [`Letters::publish`](crate::e2e::letters::Letters::publish).
     pub async fn publish_with_letters(
         &self,
         window: &dyn SendWindow,
+        names: Option<&NamingKey>,
         messages: &[&Outgoing],
         acks: &mut [Option<Ack>],
     ) -> Result<(), Error> {
         let started_at = self.sealer.client.core.platform.now();
         let SealerState { rooms, letters, .. } = &mut *self.sealer.state.lock().await;
-        letters.publish(rooms, window, self.room, messages, acks, started_at).await
+        letters.publish(rooms, window, (self.room, names), messages, acks, started_at).await
     }
 }

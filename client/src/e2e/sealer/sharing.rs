@@ -1,7 +1,7 @@
 //! Gives the keys of earlier messages to members and devices, in keyrings, in letters, or in both.
 
 use unibus_macros::compiled_once;
-use unibus_proto::id::{DeviceId, Handle};
+use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
 
 use super::{Sealer, SealerState};
@@ -129,6 +129,16 @@ impl Sealer {
     #[doc(hidden)]
     pub async fn take_keyrings(&self, held: &HeldKeyrings) -> Result<Vec<String>, Error> {
         self.keyrings.take_keyrings(held).await
+    }
+
+    /// Gives the new room `copy` the naming key of the room `original`, which `source` reads, so that the original's ids
+    /// count in the copy. Returns false if this device cannot open that key, if the original has none, or if the copy has
+    /// another one. Repeating the call is harmless.
+    #[doc(hidden)]
+    pub async fn copy_naming_key(&self, source: &Sealer, original: RoomId, copy: RoomId) -> Result<bool, Error> {
+        let secret = source.keyrings.naming_secret(&mut source.state.lock().await.rooms, original).await?;
+        let Some(secret) = secret else { return Ok(false) };
+        self.keyrings.adopt_naming_secret(&mut self.state.lock().await.rooms, copy, secret).await
     }
 
     /// Gives the member `to` the keyrings of the member `from`, or all keyrings. Returns false if this device lacks

@@ -241,7 +241,7 @@ impl Sealer {
             };
             if added.is_ok() && room.is_pinned {
                 let (id, roster) = self.verifier.pin_invited_room(&room, &mut trust).await?;
-                if roster.may_have_keyrings() {
+                if roster.may_have_any_keyring() {
                     Box::pin(self.keyrings.take_invitation_keyrings(id, &token.key)).await?;
                 }
             }

@@ -7,18 +7,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::state::Place;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
+use unibus_proto::v1::{Envelope, KeyringTerms, Room, RoomRole, StateContent, StateEntry, StateKind, StateTerms};
 use unibus_trust::{ReaderKey, Roster, verify_bundle};
 
 use crate::e2e::keyrings::Keyrings;
 use crate::e2e::keyrings::giving::SharedState;
 use crate::e2e::keyrings::keyring::{Keyring, delay_period, derive_delay_terms, derive_schedule_terms};
+use crate::e2e::keyrings::naming::RoomNames;
 use crate::e2e::keyrings::session::STORE_CHECK_INTERVAL;
 use crate::e2e::keyrings::tickets::KeyringReader;
+use crate::e2e::messages::inbound::Plaintext;
+use crate::e2e::messages::naming_key::{NamingKey, shown_headers};
 use crate::error::refusal::Refusal;
 use crate::transport::platform::random;
 use crate::trust::rooms::VerifiedRooms;
@@ -29,12 +33,11 @@ use crate::{Error, ErrorCode};
 /// Maximum number of keyrings for delayed messages that a writer keeps derived. It is twice what ten years need.
 const DELAY_KEYRINGS_MAX: usize = 128;
 
-/// A verified key, lock or schedule: its plaintext body, and the user key of its author.
+/// A verified key, lock or schedule: its plaintext, and the user key of its author.
 pub(super) struct VerifiedEntry {
     /// The fingerprint of the user key that vouches for the signing device.
     pub fingerprint: [u8; 32],
-    /// The body, decrypted.
-    pub body: Bytes,
+    pub plaintext: Plaintext,
 }
 
 /// The keyrings with which this device encrypts a room's key-value entries, locks and schedules, together with their
@@ -114,8 +117,15 @@ impl StateSealer {
         self.keyrings.share_state(&mut state.rooms, self.room).await
     }
 
+    /// Returns the room's naming key, which hashes the ids and headers of schedules. The room must be encrypted.
+    pub async fn naming_key(&self) -> Result<Arc<RoomNames>, Error> {
+        // A room that cannot take the schedule gets no key for it.
+        self.current_state_writer().await?;
+        self.keyrings.naming_key(&mut self.state.lock().await.rooms, self.room).await
+    }
+
     /// Signs the body of a key-value entry, lock or schedule together with its metadata, and encrypts the body if the
-    /// room is encrypted. If the nodes refuse the write with `EPOCH_STALE`, call [`renew`](Self::renew) before trying
+    /// room is encrypted. A schedule's headers and id are encrypted with its body, and `names` hashes the headers. If the nodes refuse the write with `EPOCH_STALE`, call [`renew`](Self::renew) before trying
     /// again.
     pub async fn seal(
         &self,
@@ -123,10 +133,20 @@ impl StateSealer {
         name: &str,
         mut terms: StateTerms,
         body: Bytes,
+        names: Option<&NamingKey>,
     ) -> Result<StateContent, Error> {
         let client = self.verifier.client();
         let place = Place { cluster: client.cluster_id(), room: self.room, kind, name };
         let mut content = StateContent { body, ..StateContent::default() };
+        // Readers of a signed room get no ids, and in an encrypted room the envelope has it.
+        let id = std::mem::take(&mut terms.id);
+        if self.is_encrypted && kind == StateKind::Schedule {
+            let shown = shown_headers(names, &terms.headers);
+            let headers = std::mem::replace(&mut terms.headers, shown);
+            content.body = Envelope { headers, id, body: content.body }.encode_to_vec().into();
+            terms.has_envelope = true;
+            terms.naming_key = names.map_or(0, |names| names.tag);
+        }
         if self.is_encrypted {
             let writer = self.current_state_writer().await?;
             let repeats = terms.timetable.as_ref().is_some_and(|timetable| timetable.repeats());
@@ -295,10 +315,18 @@ impl StateSealer {
         *self.writer.lock().await = None;
     }
 
-    /// Verifies an entry, and returns its body.
-    pub async fn open(&self, entry: &StateEntry) -> Result<Result<Bytes, Refusal>, Error> {
+    /// Verifies an entry, and returns its body. The headers and the id of a schedule's envelope replace those of its terms.
+    pub async fn open(&self, entry: &mut StateEntry) -> Result<Result<Bytes, Refusal>, Error> {
         let LoadedKeys { rooms, keyrings } = &mut *self.state.lock().await;
-        Ok(open_entry(&self.verifier, rooms, keyrings, self.room, entry).await?.map(|author| author.body))
+        let verified = open_entry(&self.verifier, rooms, keyrings, self.room, entry).await?;
+        Ok(verified.map(|VerifiedEntry { plaintext: Plaintext { body, labels, .. }, .. }| {
+            let terms = entry.content.as_mut().and_then(|content| content.terms.as_mut());
+            if let Some((terms, (headers, id))) = terms.zip(labels) {
+                terms.headers = headers;
+                terms.id = id;
+            }
+            body
+        }))
     }
 }
 
@@ -356,7 +384,8 @@ fn verify_signed_entry(
     if entry.device_id != device.id.0[..] || !content.is_by(place, &device.bundle.ed25519_key) {
         return Err(Refusal::Forged);
     }
-    Ok(VerifiedEntry { fingerprint: sha256(&actor.user_key), body: content.body.clone() })
+    let plaintext = Plaintext { body: content.body.clone(), labels: None, seed: None };
+    Ok(VerifiedEntry { fingerprint: sha256(&actor.user_key), plaintext })
 }
 
 fn open_encrypted_entry(
@@ -374,5 +403,10 @@ fn open_encrypted_entry(
         return Err(Refusal::Forged);
     }
     let body = keyring.open_entry(place, &content.body).ok_or(Refusal::Forged)?;
-    Ok(VerifiedEntry { fingerprint: sha256(&keyring.locked.actor.user_key), body })
+    let seed = (place.kind == StateKind::Schedule).then(|| keyring.reason_seed(&content.body)).flatten();
+    let plaintext = match content.terms.as_ref().is_some_and(|terms| terms.has_envelope) {
+        true => Plaintext::of_envelope(body, seed).ok_or(Refusal::Misbound)?,
+        false => Plaintext { body, labels: None, seed },
+    };
+    Ok(VerifiedEntry { fingerprint: sha256(&keyring.locked.actor.user_key), plaintext })
 }

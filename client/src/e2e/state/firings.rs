@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use prost::Message as _;
 use unibus_proto::signed::sha256;
 use unibus_proto::state::{DUE_HEADER, MISSED_HEADER, PROOF_HEADER, SCHEDULE_HEADER, firing_headers};
@@ -13,6 +12,7 @@ use unibus_proto::v1::{RoomRole, SealedBody, StateContent, StateEntry, StateKind
 use super::entries::open_entry;
 use crate::e2e::keyrings::tickets::KeyringReader;
 use crate::e2e::messages::Opened;
+use crate::e2e::messages::inbound::Plaintext;
 use crate::error::refusal::Refusal;
 use crate::trust::rooms::VerifiedRooms;
 use crate::trust::verifier::Verifier;
@@ -121,11 +121,15 @@ impl SeenFirings {
         mut message: Received,
     ) -> Result<Opened, Error> {
         let opened = self.verify_firing(verifier, rooms, keyrings, &message).await?;
-        if opened.is_ok() {
-            message.headers.pop();
-        }
         let refusal = opened.as_ref().err().copied();
-        Ok(Opened { message: Received { body: opened.unwrap_or_default(), ..message }, refusal, is_plain: false })
+        match opened {
+            Ok(plaintext) => {
+                message.headers.pop();
+                plaintext.replace_in(&mut message);
+            }
+            Err(_) => message.body.clear(),
+        }
+        Ok(Opened { message, refusal, is_plain: false })
     }
 
     async fn verify_firing(
@@ -134,11 +138,11 @@ impl SeenFirings {
         rooms: &mut VerifiedRooms,
         keyrings: &mut KeyringReader,
         message: &Received,
-    ) -> Result<Result<Bytes, Refusal>, Error> {
+    ) -> Result<Result<Plaintext, Refusal>, Error> {
         let room = message.room_id;
         let is_encrypted = !rooms.is_signed(&message.subject, room);
         let Some((entry, due_ms)) = parse_firing(message, is_encrypted) else { return Ok(Err(Refusal::Forged)) };
-        let author = match open_entry(verifier, rooms, keyrings, room, &entry).await? {
+        let mut author = match open_entry(verifier, rooms, keyrings, room, &entry).await? {
             Ok(author) => author,
             Err(refusal) => return Ok(Err(refusal)),
         };
@@ -156,6 +160,10 @@ impl SeenFirings {
             return Ok(Err(Refusal::GhostSender));
         }
 
+        if let Some((headers, _)) = &mut author.plaintext.labels {
+            let signed_count = entry.terms().map_or(0, |terms| terms.headers.len());
+            headers.extend_from_slice(&message.headers[signed_count..message.headers.len() - 1]);
+        }
         let content = entry.content.unwrap_or_default();
         let schedule = *sha256(&content.signature).first_chunk().expect("a hash has 32 bytes");
         let now_ms = verifier.client().core.platform.wall_ms();
@@ -177,6 +185,6 @@ impl SeenFirings {
             }
             self.stored_at.insert(occurrence, place_in(rooms));
         }
-        Ok(Ok(author.body))
+        Ok(Ok(author.plaintext))
     }
 }

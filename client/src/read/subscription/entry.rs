@@ -1,17 +1,20 @@
 //! Received entries of a timeline. They stay encoded until the reader takes them.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::decode_varint;
-use unibus_proto::delivery::{DeliveryBatch, entry_at};
+use unibus_proto::delivery::{DeliveryBatch, count_of, entry_at};
 use unibus_proto::id::{DeviceId, ProducerId, RoomId};
+use unibus_proto::limits::{RUN_BYTES_MAX, RUN_MESSAGES_MAX};
 use unibus_proto::position::Sequence;
-use unibus_proto::v1::{Delivery, Header, RosterEvent, delivery};
+use unibus_proto::v1::{Delivery, Header, RosterEvent, RunItem, SealedRun, StoredRun, delivery};
 
 use crate::message::received::{Item, Received, RosterChange};
+use crate::message::seal::{RunRecord, Seal, SealState};
 use crate::{Error, ErrorCode};
 
 /// Consecutive entries of a room, still encoded, that the reader has not taken yet.
@@ -27,6 +30,8 @@ pub(super) struct EntryRun {
     pub next: u64,
     /// True if the entries are messages of an ephemeral room.
     pub ephemeral: bool,
+    /// The remaining messages of a run that was taken out of `byte_range`.
+    unpacked: VecDeque<Received>,
 }
 
 /// Decodes the messages of a batch, and skips all other entries.
@@ -34,8 +39,7 @@ pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
     let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
     let (subject, mut user, mut messages) = (batch.subject.clone(), Arc::default(), Vec::new());
     for chunk in batch.into_chunks() {
-        let (subject, byte_range) = (subject.clone(), 0..chunk.len());
-        let mut run = EntryRun { room, subject, chunk, byte_range, next: 0, ephemeral: false };
+        let mut run = EntryRun::new(room, subject.clone(), chunk, false);
         while !run.is_empty() {
             if let Some(Item::Message(message)) = run.take(&mut user)? {
                 messages.push(message);
@@ -46,9 +50,14 @@ pub(crate) fn messages(batch: DeliveryBatch) -> Result<Vec<Received>, Error> {
 }
 
 impl EntryRun {
+    /// Takes all entries of `chunk`.
+    pub fn new(room: RoomId, subject: Arc<str>, chunk: Bytes, ephemeral: bool) -> Self {
+        Self { room, subject, byte_range: 0..chunk.len(), chunk, next: 0, ephemeral, unpacked: VecDeque::new() }
+    }
+
     /// Returns whether no entry is left.
     pub fn is_empty(&self) -> bool {
-        self.byte_range.is_empty()
+        self.byte_range.is_empty() && self.unpacked.is_empty()
     }
 
     /// Decodes and removes the next entry. An entry that cannot be decoded is not removed. Returns `None` for a part of
@@ -56,6 +65,15 @@ impl EntryRun {
     ///
     /// `user` is the publisher of the previous message. It is often the same, so its allocation is reused.
     pub fn take(&mut self, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
+        let item = match self.unpacked.pop_front() {
+            Some(message) => Some(Item::Message(message)),
+            None => self.decode_next(user)?,
+        };
+        self.next = self.next.saturating_add(1);
+        Ok(item)
+    }
+
+    fn decode_next(&mut self, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
         let entry = entry_at(&self.chunk, self.byte_range.start).map_err(malformed_error)?;
         let end = entry.end;
         let item = match self.decode_message_fast(entry.clone(), user) {
@@ -63,7 +81,6 @@ impl EntryRun {
             None => self.decode_with_prost(self.chunk.slice(entry), user)?,
         };
         self.byte_range.start = end;
-        self.next = self.next.saturating_add(1);
         Ok(item)
     }
 
@@ -86,15 +103,70 @@ impl EntryRun {
             producer: ProducerId(self.chunk[message.bytes(3)?].try_into().ok()?),
             number: message.read_varint_field(4)?,
             headers: message.headers()?,
-            body: message.read_last_bytes_field(6).map(|body| self.chunk.slice(body))?,
+            body: message.read_optional_bytes_field(6).map(|body| self.chunk.slice(body))?,
+            id: match message.read_last_bytes_field(8)? {
+                id if id.is_empty() => None,
+                id => Some(std::str::from_utf8(&self.chunk[id]).ok()?.into()),
+            },
             loaded_file: None,
             restores_sender: false,
+            seal: Seal::default(),
         })
     }
 
-    fn decode_with_prost(&self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
-        let delivery = Delivery::decode(entry).map_err(malformed_error)?;
-        delivery_to_item(delivery, self.room, self.subject.clone(), self.ephemeral, user)
+    fn decode_with_prost(&mut self, entry: Bytes, user: &mut Arc<str>) -> Result<Option<Item>, Error> {
+        let count = count_of(&entry);
+        match Delivery::decode(entry).map_err(malformed_error)? {
+            Delivery { sequence, time_ms, entry: Some(delivery::Entry::Run(run)) } => {
+                self.unpacked = self.unpack(sequence..sequence.saturating_add(count), time_ms, run, user)?;
+                Ok(self.unpacked.pop_front().map(Item::Message))
+            }
+            delivery => delivery_to_item(delivery, self.room, self.subject.clone(), self.ephemeral, user),
+        }
+    }
+
+    /// Returns the messages of a run, still encrypted. Fails unless it has one for each of `sequences`.
+    fn unpack(
+        &self,
+        sequences: Range<u64>,
+        time_ms: u64,
+        stored: StoredRun,
+        user: &mut Arc<str>,
+    ) -> Result<VecDeque<Received>, Error> {
+        let count = sequences.end - sequences.start;
+        if self.ephemeral || count > RUN_MESSAGES_MAX as u64 || stored.sealed.len() > RUN_BYTES_MAX {
+            return Err(malformed_error(format!("the run at sequence {} is too large or ephemeral", sequences.start)));
+        }
+        let SealedRun { head, items } = SealedRun::decode(stored.sealed).map_err(malformed_error)?;
+        if items.len() as u64 != count {
+            return Err(malformed_error(format!(
+                "the run at sequence {} does not have {count} messages",
+                sequences.start
+            )));
+        }
+
+        let record = Arc::new(RunRecord::new(head.unwrap_or_default(), items));
+        let device = DeviceId::from_bytes(&stored.device_id).map_err(malformed_error)?;
+        let producer = ProducerId::from_bytes(&stored.producer_id).map_err(malformed_error)?;
+        set_user(user, stored.user.as_bytes());
+        let message = |(position, (sequence, item)): (u32, (u64, &RunItem))| Received {
+            room_id: self.room,
+            subject: self.subject.clone(),
+            sequence: Sequence(sequence),
+            ephemeral: false,
+            time_ms,
+            user: user.clone(),
+            device,
+            producer,
+            number: stored.first_number.wrapping_add(position.into()),
+            id: None,
+            headers: item.headers.clone(),
+            body: item.ciphertext.clone(),
+            loaded_file: None,
+            restores_sender: stored.originals.get(position as usize).is_some_and(|original| original.restores_sender),
+            seal: Seal(SealState::InRecord(record.clone(), position)),
+        };
+        Ok((0..).zip(sequences.zip(&record.items)).map(message).collect())
     }
 }
 
@@ -122,9 +194,11 @@ pub(crate) fn delivery_to_item(
                 device: DeviceId::from_bytes(&message.device_id).map_err(malformed_error)?,
                 producer: ProducerId::from_bytes(&message.producer_id).map_err(malformed_error)?,
                 number: message.number,
+                id: Some(message.id).filter(|id| !id.is_empty()),
                 headers: message.headers,
                 body: message.body,
                 loaded_file: None,
+                seal: Seal::default(),
                 restores_sender: message.original.is_some_and(|original| original.restores_sender),
             })))
         }
@@ -133,7 +207,7 @@ pub(crate) fn delivery_to_item(
             let event = entry.event.as_ref().and_then(|event| RosterEvent::decode(event.payload.clone()).ok());
             Ok(Some(Item::Roster(RosterChange { room_id, subject, sequence, time_ms, entry, event })))
         }
-        None => Err(malformed_error(format!(
+        Some(delivery::Entry::Run(_)) | None => Err(malformed_error(format!(
             "the room's entry with sequence number {sequence} is of an unknown kind, probably from a \
              newer version of unibus; upgrade this client"
         ))),
@@ -196,10 +270,15 @@ impl<'a> FieldReader<'a> {
         Some(byte_range)
     }
 
+    /// Reads a bytes field. The range is empty if another field or none comes next.
+    fn read_optional_bytes_field(&mut self, field: u8) -> Option<Range<usize>> {
+        let is_next = self.at < self.end && self.chunk.get(self.at) == Some(&(field << 3 | LENGTH_DELIMITED));
+        if is_next { self.bytes(field) } else { Some(self.at..self.at) }
+    }
+
     /// Reads a bytes field that must be the last one of the message. The range is empty if the field is missing.
     fn read_last_bytes_field(&mut self, field: u8) -> Option<Range<usize>> {
-        let byte_range = if self.at == self.end { Some(self.at..self.at) } else { self.bytes(field) };
-        byte_range.filter(|_| self.at == self.end)
+        self.read_optional_bytes_field(field).filter(|_| self.at == self.end)
     }
 
     /// Reads a nested message that must be the last field of the enclosing message.
@@ -224,6 +303,7 @@ mod tests {
     use super::*;
 
     fn stored(body: &[u8], headers: Vec<Header>) -> Delivery {
+        let headers_id = headers.first().map(|header| header.name.clone()).unwrap_or_default();
         let message = StoredMessage {
             user: "alice".into(),
             device_id: vec![1; 16].into(),
@@ -232,25 +312,19 @@ mod tests {
             headers,
             body: Bytes::copy_from_slice(body),
             original: None,
+            id: headers_id,
         };
         Delivery { sequence: 7, time_ms: 1_709_210_096_789, entry: Some(delivery::Entry::Message(message)) }
     }
 
     fn run(delivery: &Delivery) -> EntryRun {
         let chunk = DeliveryBatch::of(Bytes::new(), "", std::slice::from_ref(delivery)).into_chunks().remove(0);
-        EntryRun {
-            room: RoomId([9; 16]),
-            subject: "ops.log".into(),
-            byte_range: 0..chunk.len(),
-            chunk,
-            next: 7,
-            ephemeral: false,
-        }
+        EntryRun { next: 7, ..EntryRun::new(RoomId([9; 16]), "ops.log".into(), chunk, false) }
     }
 
     /// The results of both decoders for an entry.
     fn both(delivery: &Delivery) -> (Option<Item>, Result<Item, Error>) {
-        let run = run(delivery);
+        let mut run = run(delivery);
         let entry = entry_at(&run.chunk, 0).unwrap();
         let mut user = Arc::from("bob");
         (

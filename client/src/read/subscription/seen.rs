@@ -85,6 +85,8 @@ mod tests {
             headers: vec![],
             body: Default::default(),
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         }
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use unibus_proto::delivery::{entry_at, sequence_of, time_ms_of};
+use unibus_proto::delivery::{count_of, cut_chunk, entry_at, sequence_of, time_ms_of};
 use unibus_proto::id::RoomId;
 use unibus_proto::position::{Sequence, is_same_history};
 use unibus_proto::request::Selector;
@@ -156,6 +156,7 @@ impl PositionTracker {
             origin: self.origin.clone(),
             interrupted_room_ids: self.rooms_with_tentative_start.iter().map(|room| room.to_bytes()).collect(),
             is_move: false,
+            takes_runs: true,
         }
     }
 
@@ -248,7 +249,7 @@ impl PositionTracker {
             && let Some(next) = self.next.get_mut(&room)
             && let Some(chunk) = chunks.iter().find(|chunk| !chunk.is_empty())
         {
-            *next = peek_entry(chunk, 0)?.0.max(*next);
+            *next = peek_entry(chunk, 0)?.0.start.max(*next);
         }
         chunks.into_iter().try_for_each(|chunk| self.accept_chunk(room, &subject, chunk, queue))
     }
@@ -262,19 +263,25 @@ impl PositionTracker {
     ) -> Result<(), Error> {
         let mut at = 0;
         while at < chunk.len() {
-            let (first, end_of_first) = peek_entry(&chunk, at)?;
+            let (Range { start: first, end: after_first }, end_of_first) = peek_entry(&chunk, at)?;
             let expected = self.next.get(&room).copied().unwrap_or(first);
             match first.cmp(&expected) {
+                // Of a run that was partly read before, only the other messages are taken.
+                Ordering::Less if after_first > expected => {
+                    let rest = cut_chunk(&chunk.slice(at..end_of_first), first, expected..after_first);
+                    self.accept_chunk(room, subject, rest.map_err(malformed_error)?, queue)?;
+                    at = end_of_first;
+                }
                 Ordering::Less => at = end_of_first,
                 Ordering::Equal => {
-                    let (last, next) = skip_consecutive(&chunk, at..end_of_first, first.saturating_add(1))?;
+                    let (last, next) = skip_consecutive(&chunk, at..end_of_first, after_first)?;
                     let entry = entry_at(&chunk, last.start).map_err(malformed_error)?;
                     self.last_time_ms.insert(room, time_ms_of(&chunk[entry]).map_err(malformed_error)?);
                     self.next.insert(room, next);
                     let end = last.end;
                     self.note_read(room, first);
-                    let (subject, chunk) = (subject.clone(), chunk.clone());
-                    let run = EntryRun { room, subject, chunk, byte_range: at..end, next: first, ephemeral: false };
+                    let mut run = EntryRun::new(room, subject.clone(), chunk.slice(at..end), false);
+                    run.next = first;
                     queue.push_back(QueuedItem::Run(run));
                     at = end;
                 }
@@ -295,8 +302,7 @@ impl PositionTracker {
         let room = RoomId::from_bytes(&batch.room_id).map_err(malformed_error)?;
         let subject = batch.subject.clone();
         for chunk in batch.into_chunks().into_iter().filter(|chunk| !chunk.is_empty()) {
-            let (subject, byte_range) = (subject.clone(), 0..chunk.len());
-            queue.push_back(QueuedItem::Run(EntryRun { room, subject, chunk, byte_range, next: 0, ephemeral: true }));
+            queue.push_back(QueuedItem::Run(EntryRun::new(room, subject.clone(), chunk, true)));
         }
         Ok(())
     }
@@ -394,23 +400,24 @@ impl PositionTracker {
     }
 }
 
-/// Returns the sequence of the entry at the byte offset `at` of a chunk, and the offset at which the entry ends.
-fn peek_entry(chunk: &[u8], at: usize) -> Result<(u64, usize), Error> {
+/// Returns the sequences of the entry at the byte offset `at` of a chunk, and the offset at which the entry ends.
+fn peek_entry(chunk: &[u8], at: usize) -> Result<(Range<u64>, usize), Error> {
     let entry = entry_at(chunk, at).map_err(malformed_error)?;
     let end = entry.end;
-    Ok((sequence_of(&chunk[entry]).map_err(malformed_error)?, end))
+    let first = sequence_of(&chunk[entry.clone()]).map_err(malformed_error)?;
+    Ok((first..first.saturating_add(count_of(&chunk[entry])), end))
 }
 
 /// Skips the entries behind the one in the byte range `last` whose sequences count up from `next`. Returns the byte
 /// range of the last of them, and the sequence that would follow.
 fn skip_consecutive(chunk: &[u8], mut last: Range<usize>, mut next: u64) -> Result<(Range<usize>, u64), Error> {
     while last.end < chunk.len() {
-        let (sequence, end) = peek_entry(chunk, last.end)?;
-        if sequence != next {
+        let (sequences, end) = peek_entry(chunk, last.end)?;
+        if sequences.start != next {
             break;
         }
         last = last.end..end;
-        next = next.saturating_add(1);
+        next = sequences.end;
     }
     Ok((last, next))
 }

@@ -55,7 +55,7 @@ impl Consumer {
                 |ends: Duration| ends.saturating_sub(self.core.platform.now()).as_micros().div_ceil(1_000).max(1);
             let wait_ms = wait_ends.map_or(0, left) as u64;
             let bytes_max = answer_bytes_max(rpc.watch.link());
-            let request = rpc.request(v1::FetchRequest { bytes_max, wait_ms, ..request.clone() });
+            let request = rpc.request(v1::FetchRequest { bytes_max, wait_ms, takes_runs: true, ..request.clone() });
             let mut client =
                 ConsumerServiceClient::new(rpc.channel.clone()).max_decoding_message_size(DECODE_BYTES_MAX);
             let renewals = renew_leases_while_downloading(

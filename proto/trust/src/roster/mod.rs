@@ -25,7 +25,7 @@ pub use self::invitation::{has_author_lapsed, open_invitation, verify_open_invit
 pub use self::rule::{
     Creation, RosterChange, RosterCheck, RosterEffect, verify_create, verify_roster_event, verify_spare_admin,
 };
-use crate::keyring::{shares_waiting_jobs, uses_keyrings};
+use crate::keyring::{shares_waiting_jobs, uses_keyrings, uses_naming_key};
 use crate::mutants;
 
 /// A member's role and the fingerprint of their user key, or `None` for a user who is not a member.
@@ -237,10 +237,20 @@ impl Roster {
         uses_keyrings(&self.room_row) && self.node_keeps_keyrings
     }
 
-    /// Returns whether the nodes may hold encrypted keys (keyrings) of this room, even if the room has since become
-    /// forward secret.
+    /// Returns whether the nodes may hold keyrings of this room's messages, even if the room has since become forward
+    /// secret.
     pub fn may_have_keyrings(&self) -> bool {
         self.had_keyrings && self.node_knows_keyrings
+    }
+
+    /// Returns whether the nodes may hold any keyring of this room. A forward-secret room has its naming keyring.
+    pub fn may_have_any_keyring(&self) -> bool {
+        self.may_have_keyrings() || uses_naming_key(&self.room_row)
+    }
+
+    /// Returns whether the room's creator has signed that it never takes an id that nodes can read.
+    pub fn hides_ids(&self) -> bool {
+        self.room_row.hides_ids
     }
 
     /// The fingerprint of the creator's user key.

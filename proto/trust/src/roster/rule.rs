@@ -38,6 +38,8 @@ pub struct Creation {
     pub guests: bool,
     /// The time for which the room remembers a message id, in milliseconds, if the event states one.
     pub id_window_ms: Option<u64>,
+    /// Whether the room is encrypted, and never takes an id that nodes can read.
+    pub hides_ids: bool,
     /// The creator, who is the first admin.
     pub creator: Handle,
     /// SHA-256 of the creator's user key.
@@ -58,6 +60,7 @@ impl Creation {
             keyrings: self.keyrings,
             guests: self.guests,
             id_window_ms: self.id_window_ms.unwrap_or_default(),
+            hides_ids: self.hides_ids,
             roster_hash: Bytes::copy_from_slice(&self.hash),
             created_ms,
             members: 1,
@@ -194,6 +197,7 @@ pub fn verify_create(cluster: ClusterId, event: &Signed, actor: &ActorProof) -> 
         keyrings: document.keyrings(),
         guests: document.guests(),
         id_window_ms: document.id_window_ms,
+        hides_ids: document.hides_ids && document.policy.is_some_and(|policy| policy.encrypt),
         creator,
         fingerprint,
         device,

@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRun, RoomRow, RosterRow};
-use unibus_proto::v1::{Header, OutgoingMessage};
+use unibus_proto::v1::Header;
 
 pub(crate) use self::check::check_invariants;
 pub(crate) use self::expiring::skip_expired_messages;
@@ -59,8 +59,15 @@ pub(crate) struct PendingSkips {
 impl PendingSkips {
     /// Records the message at `sequence` if consumers must skip it, or if it will expire. A `ttl_ms` of 0 means that it
     /// never expires.
-    pub(crate) fn record_message(&mut self, sequence: u64, message: &OutgoingMessage, now_ms: u64, ttl_ms: u64) {
-        if message.part || is_search(&message.headers) {
+    pub(crate) fn record_message(
+        &mut self,
+        sequence: u64,
+        is_part: bool,
+        headers: &[Header],
+        now_ms: u64,
+        ttl_ms: u64,
+    ) {
+        if is_part || is_search(headers) {
             skips::push_sequence(&mut self.skipped, sequence);
         } else if ttl_ms > 0 {
             expiring::push_run(

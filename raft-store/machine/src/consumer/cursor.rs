@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use unibus_proto::envelope::SEALED_REASON_PREFIX;
 use unibus_proto::fields::invalid;
+use unibus_proto::limits::REASON_CHARS_MAX;
 use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
@@ -13,15 +15,18 @@ use unibus_trust::mutants;
 
 use super::unacked::{KEY_WAIT_DUE_MS, Unacked, end_sequence, waits_for_ordering_key};
 use super::{dead, in_order, lease, rate};
-use crate::level::{FETCH_AHEAD_LEVEL, JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL};
+use crate::level::{
+    ENVELOPES_LEVEL, FETCH_AHEAD_LEVEL, JOBS_LEVEL, KEPT_ACK_WAITS_LEVEL, LEASES_LEVEL, WORK_QUEUES_LEVEL,
+};
 use crate::limits::Limits;
 use crate::step::Step;
 
 /// Maximum number of failure reasons in a consumer's row below feature level 9. It is small because every fetch
 /// rewrites the row.
 pub(super) const FAILURE_REASONS_MAX: usize = 128;
-/// Maximum length of a stored failure reason, in characters. Longer reasons are truncated.
-pub(super) const REASON_CHARS_MAX: usize = 200;
+/// Maximum length of a stored reason that is encrypted, in characters. It holds [`REASON_CHARS_MAX`] characters of four
+/// bytes each.
+const SEALED_REASON_CHARS_MAX: usize = 1_200;
 /// Number of waiting entries in a consumer's row from which a fetch queues no more behind their keys just to find jobs to
 /// prefetch. One batch of them keeps the next fetch supplied, and leaves the row far from overflowing.
 const PREFETCH_WAITING_MAX: u32 = 256;
@@ -52,6 +57,8 @@ pub(super) struct Cursor {
     pub(super) has_lease_ids: bool,
     /// Whether the shard's feature level stores each dead letter in a row of its own.
     pub(super) has_dead_letter_rows: bool,
+    /// Whether the shard's feature level keeps encrypted reasons whole.
+    pub(super) has_sealed_reasons: bool,
     /// The sequence at which deliveries of new entries must stop: the next dead letter that lies ahead of the consumer
     /// after a reset, or `u64::MAX` if there is none.
     pub(super) new_entries_end: u64,
@@ -93,6 +100,7 @@ impl Cursor {
             has_fetch_ahead: group.feature_level >= FETCH_AHEAD_LEVEL,
             has_lease_ids: group.feature_level >= LEASES_LEVEL,
             has_dead_letter_rows: group.feature_level >= WORK_QUEUES_LEVEL,
+            has_sealed_reasons: group.feature_level >= ENVELOPES_LEVEL,
             new_entries_end: u64::MAX,
             waiting_max: limits.waiting,
             has_overflow: group.feature_level >= JOBS_LEVEL,
@@ -172,13 +180,19 @@ impl Cursor {
         if reason.is_empty() || !self.is_given_up(*sequence) {
             return;
         }
+        let reason = self.shorten_reason(reason);
         let failures = &mut self.row.failures;
         failures.retain(|failure| failure.sequence != *sequence);
         let excess =
             if self.has_dead_letter_rows { 0 } else { (failures.len() + 1).saturating_sub(FAILURE_REASONS_MAX) };
         failures.drain(..excess);
-        let reason = reason.chars().take(REASON_CHARS_MAX).collect();
         failures.push(FailureRow { sequence: *sequence, reason, at_ms: self.now });
+    }
+
+    /// Returns as much of a failure's reason as is stored.
+    pub(super) fn shorten_reason(&self, reason: &str) -> String {
+        let is_sealed = self.has_sealed_reasons && reason.starts_with(SEALED_REASON_PREFIX);
+        reason.chars().take(if is_sealed { SEALED_REASON_CHARS_MAX } else { REASON_CHARS_MAX }).collect()
     }
 
     /// Gives a default failure reason to each dead letter in `from..to` whose worker reported a failure without one. An
@@ -295,7 +309,7 @@ impl Cursor {
         if self.runs_held_by_fetch().any(|run| run.due_ms > self.now) {
             return 0;
         }
-        let due_ms = self.next_due_ms(self.row.next_sequence < room.next_sequence);
+        let due_ms = self.next_due_ms(self.row.next_sequence < self.comparable_end(room));
         due_ms.max(rate::next_delivery_ms(&self.row)).max(lease::share_free_ms(self))
     }
 
@@ -365,8 +379,17 @@ impl Cursor {
     fn new_entries(&self, room: &RoomRow) -> Range<u64> {
         match self.row.reopened.first() {
             Some(range) => range.start..range.end,
-            None => self.row.next_sequence..room.next_sequence.min(self.new_entries_end),
+            None => self.row.next_sequence..self.comparable_end(room).min(self.new_entries_end),
         }
+    }
+
+    /// Returns the sequence up to which new entries may be delivered. Equal ordering keys have different hashes on the two
+    /// sides of a change of the room's naming key, so later entries wait until the earlier ones are finished.
+    fn comparable_end(&self, room: &RoomRow) -> u64 {
+        let mut changes = room.naming_changes.iter().copied().filter(|_| !self.row.key_header.is_empty());
+        let is_barrier =
+            |change: &u64| self.row.next_sequence <= *change && self.first_unacked_sequence().max(room.floor) < *change;
+        changes.find(is_barrier).unwrap_or(room.next_sequence)
     }
 
     /// Moves past the first `count` of the [new entries](Self::new_entries).

@@ -13,7 +13,7 @@ use unibus_proto::v1::settlement::Outcome;
 use unibus_proto::v1::{DeadMessage, FailureReason, Settlement};
 use unibus_trust::mutants;
 
-use super::cursor::{Cursor, REASON_CHARS_MAX};
+use super::cursor::Cursor;
 use super::unacked::end_sequence;
 use super::{ConsumerId, settled_range};
 use crate::key::Key;
@@ -188,7 +188,7 @@ pub(super) fn record_late_reason(
 ) {
     let found = DeadLetterShelf::Dead.find(rows, (id, cursor.row.dead), *sequence..sequence.saturating_add(1), 1).pop();
     if let Some((_, dead)) = found.filter(|(_, dead)| dead.reason.is_empty()) {
-        let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        let reason = cursor.shorten_reason(reason);
         rows::put(rows, &DeadLetterShelf::Dead.key(id, *sequence), &DeadRow { reason, ..dead });
     }
 }

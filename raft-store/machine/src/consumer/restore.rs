@@ -11,7 +11,7 @@ use unibus_proto::v1::restore_consumer_request::Step as RestoreStep;
 use unibus_proto::v1::{Reject, SavedConsumer, SavedJob, SequenceRange, Sharing};
 use unibus_trust::room_closed_error;
 
-use super::cursor::{Cursor, REASON_CHARS_MAX};
+use super::cursor::Cursor;
 use super::dead::{self, DeadLetterShelf};
 use super::set_aside::REMEMBERED_RANGES_MAX;
 use super::settings::{validate_rate, validate_settings, validate_sharing};
@@ -163,7 +163,7 @@ fn advance_to_saved_position(mut cursor: Cursor, room: &RoomRow, saved: SavedCon
             ..UnackedRun::default()
         });
         if job.dead {
-            let reason = job.reason.chars().take(REASON_CHARS_MAX).collect();
+            let reason = cursor.shorten_reason(&job.reason);
             cursor.row.failures.push(FailureRow { sequence: job.sequence, reason, at_ms: job.time_ms.min(cursor.now) });
         }
     }

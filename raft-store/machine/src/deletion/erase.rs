@@ -17,6 +17,8 @@ use crate::apply::Machine;
 use crate::backlog;
 use crate::consumer;
 use crate::key::{Key, ordinal, range_of_kind, range_of_room};
+use crate::level::ENVELOPES_LEVEL;
+use crate::publish::ids;
 use crate::room::retention::DeletionBudget;
 use crate::room::{closing, files};
 use crate::rows::{self, Rows};
@@ -33,6 +35,9 @@ pub(crate) fn erase_message(step: &mut Step<'_>, erase: &MessageErase) -> Result
     let key = Key::Erasing(id, sequence);
     if rows::exists(step.rows, &key) || mutants::is(mutants::ERASE_IGNORED) {
         return Ok(done());
+    }
+    if step.group.feature_level >= ENVELOPES_LEVEL && ids::forget_content(step.rows, id, sequence, erase.stored_ms) {
+        wipe::schedule_wipe_for_rows(step);
     }
     if sequence < room.floor {
         // Retention was faster, but the bytes may still be there.

@@ -47,8 +47,9 @@ pub(crate) fn schedule_wipe_for_expiry(step: &mut Step<'_>, expires_ms: u64) {
     }
 }
 
-/// Schedules the removal from disk of an invitation's wraps, which were just deleted.
-pub(crate) fn schedule_wipe_for_wraps(step: &mut Step<'_>) {
+/// Schedules the removal from disk of secrets that were just deleted from rows: an invitation's wraps, or the digest of an
+/// erased message.
+pub(crate) fn schedule_wipe_for_rows(step: &mut Step<'_>) {
     step.group.wipes.get_or_insert_default().has_deleted_wraps = true;
     schedule_wipe_for_deletion(step, step.now());
 }
@@ -117,7 +118,7 @@ impl Machine {
         self.group_row().wipes.unwrap_or_default()
     }
 
-    /// True if any room has ever had keys, locks or schedules, or the wraps of an invitation were deleted. A wipe must
+    /// True if any room has ever had keys, locks or schedules, or other secrets were deleted from rows. A wipe must
     /// then cover the rows. Call it only on a shard.
     pub fn has_had_values(&self) -> bool {
         has_had_room_state(&self.group_row()) || self.wipes().has_deleted_wraps

@@ -18,17 +18,18 @@ mod store;
 mod tests;
 
 use unibus_proto::code::ErrorCode;
+pub(crate) use unibus_proto::envelope::IdKind;
 use unibus_proto::fields::{reject, require};
 use unibus_proto::id::{Handle, ProducerId, RoomId};
 use unibus_proto::limits::{MESSAGE_ID_LIFETIME, MESSAGE_ID_LIFETIME_MIN, ROOM_IDS_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::reason::phrase::TOO_MANY_IDS;
 use unibus_proto::row::{BatchProgress, MessageIdRow, ProducerRow, RoomRow};
-use unibus_proto::signed::sha256;
 use unibus_proto::v1::{ContentMatch, FoundId, MessageId, PartRun, Reject};
 use unibus_trust::mutants;
 
 pub(crate) use self::filter::IdFilter;
+pub(crate) use self::log::forget_content;
 pub use self::saved::RememberedId;
 pub(crate) use self::saved::restore_ids;
 pub(crate) use self::store::IdStore;
@@ -38,6 +39,7 @@ use crate::invariants::ensure;
 use crate::key::Key;
 use crate::level::ID_LOG_LEVEL;
 use crate::room::closing::is_closed;
+use crate::room::envelopes::looks_up_readable_ids;
 use crate::room::id_window::id_window_ms;
 use crate::rows::{self, Rows};
 use crate::step::Step;
@@ -49,25 +51,20 @@ const BATCH_SEQUENCE_RANGES_MAX: usize = 64;
 /// The hash of a message id: the first 16 bytes of the SHA-256 of the id and its scope.
 type IdHash = [u8; 16];
 
-/// Builds the individual id of the message at `index` of a batch, for clusters below [`BATCH_IDS_LEVEL`], which have no
-/// ids for whole batches.
-fn line_id(batch: &str, index: u32) -> String {
-    format!("{batch} line {}", u64::from(index) + 1)
-}
-
-/// Whether an id belongs to a message or to a schedule. The two kinds have separate namespaces.
-#[derive(Clone, Copy)]
-pub(crate) enum IdKind {
-    Message = 0,
-    Schedule = 1,
-}
-
 /// A message id together with its scope: the room, the user who sent it, and its kind.
 pub(crate) struct ScopedId<'a> {
     pub(crate) room: RoomId,
     pub(crate) user: &'a str,
     pub(crate) kind: IdKind,
     pub(crate) sent: &'a MessageId,
+    /// Whether the unkeyed hashes that came with the id are looked up too.
+    pub(crate) looks_up_readable: bool,
+}
+
+/// Returns whether a room stores the ids of messages for its readers. In an encrypted room the envelope has the id, and in a
+/// signed room no signature would cover it.
+pub(crate) fn shows_ids(room: &RoomRow) -> bool {
+    room.policy.is_none_or(|policy| !policy.encrypt && !policy.sign)
 }
 
 /// The result of checking a message's id against the ids that the room remembers.
@@ -87,28 +84,28 @@ pub(super) enum IdVerdict {
 
 impl ScopedId<'_> {
     fn hash(&self, text: &str) -> IdHash {
-        // No handle is empty or contains a control character.
-        let scope = if self.sent.room_wide { "" } else { self.user };
-        let hash = sha256(&[scope.as_bytes(), &[self.kind as u8], text.as_bytes()].concat());
-        *hash.first_chunk().expect("a hash is longer")
+        self.sent.stored_hash(self.user, self.kind, text)
     }
 
     /// Returns the hashes under which the message id and its alias, if it has one, are stored.
     fn hashes(&self) -> impl Iterator<Item = IdHash> {
-        let MessageId { text, alias, batch_size, .. } = self.sent;
-        let alias = Some(alias).filter(|alias| !alias.is_empty() && *alias != text && *batch_size == 0);
-        std::iter::once(text).chain(alias).map(|text| self.hash(text))
+        self.sent.texts().map(|text| self.hash(text))
+    }
+
+    /// Returns the hashes under which the room may have the id from before its first envelope.
+    fn readable_hashes(&self) -> impl Iterator<Item = IdHash> {
+        self.sent.readable_hashes.iter().filter(|_| self.looks_up_readable).filter_map(|hash| hash[..].try_into().ok())
     }
 
     /// Returns the record of this message id, or `None` if the room does not remember the id.
     pub(crate) fn find(&self, step: &mut Step<'_>, store: &mut IdStore) -> Option<MessageIdRow> {
-        self.hashes().find_map(|hash| store.find(step, hash))
+        self.hashes().chain(self.readable_hashes()).find_map(|hash| store.find(step, hash))
     }
 
     /// Like [`find`](Self::find), outside of `apply`.
     fn read(&self, rows: &dyn Rows) -> Option<MessageIdRow> {
         let store = IdStore::open(rows, self.room);
-        self.hashes().find_map(|hash| store.read(rows, hash))
+        self.hashes().chain(self.readable_hashes()).find_map(|hash| store.read(rows, hash))
     }
 
     /// Returns whether the room has stored the message with this id.
@@ -143,7 +140,10 @@ impl ScopedId<'_> {
         crc: Option<u32>,
     ) -> IdVerdict {
         let index = self.sent.batch_index;
-        let row = self.find(step, store);
+        let own = self.hashes().find_map(|hash| store.find(step, hash));
+        // A readable hash may be that of another user's batch, so that batch is continued in a copy of its record.
+        let is_new = own.is_none();
+        let row = own.or_else(|| self.readable_hashes().find_map(|hash| store.find(step, hash)));
         let stored = row.as_ref().map_or(0, |row| row.batch.as_ref().map_or(1, |batch| batch.stored));
         if let Some(row) = &row {
             let differs = self.compare_content(row, crc) == ContentMatch::Different;
@@ -171,7 +171,6 @@ impl ScopedId<'_> {
             Some(_) => return IdVerdict::Reused,
         };
 
-        let is_new = row.is_none();
         if is_new && let Err(reject) = require_space(step, store, room) {
             return IdVerdict::Refused(reject);
         }
@@ -207,7 +206,7 @@ impl ScopedId<'_> {
     }
 
     /// Returns the earlier result for this message of a batch if it was stored before the cluster supported batch ids.
-    /// Clients then gave each message an id of its own ([`line_id`]), or sent the batch through a producer that stood
+    /// Clients then gave each message an id of its own ([`MessageId::line_id`]), or sent the batch through a producer that stood
     /// in for the id.
     fn find_legacy_batch_answer(
         &self,
@@ -215,7 +214,7 @@ impl ScopedId<'_> {
         store: &mut IdStore,
         crc: Option<u32>,
     ) -> Option<PriorAnswer> {
-        if let Some(row) = store.find(step, self.hash(&line_id(&self.sent.text, self.sent.batch_index))) {
+        if let Some(row) = store.find(step, self.hash(&self.sent.line_id())) {
             let differs = row.digest.zip(crc).is_some_and(|(first, sent)| first != sent);
             return Some(if differs { PriorAnswer::Reused } else { PriorAnswer::Stored(Sequence(row.sequence)) });
         }
@@ -312,11 +311,16 @@ pub(crate) fn delete_expired_ids(step: &mut Step<'_>) {
 impl Machine {
     /// Looks up the id of a user's message, batch or file. Call it only on a shard.
     pub fn find_id(&self, room: RoomId, user: &Handle, sent: &MessageId) -> FoundId {
-        let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent };
+        let looks_up_readable = self.looks_up_readable_ids(room);
+        let id = ScopedId { room, user: user.as_str(), kind: IdKind::Message, sent, looks_up_readable };
         let Some(row) = id.read(self.rows()) else { return FoundId::default() };
         let content = id.compare_content(&row, None).into();
         let single = PartRun { first_sequence: row.sequence, count: 1 };
         FoundId { runs: row.batch.map_or_else(|| vec![single], |batch| batch.runs), content }
+    }
+
+    pub(super) fn looks_up_readable_ids(&self, room: RoomId) -> bool {
+        self.room(room).is_some_and(|row| looks_up_readable_ids(&row, self.group_row().at_ms))
     }
 
     /// Returns how far back a room remembers every id if it may forget some early, which it does only below

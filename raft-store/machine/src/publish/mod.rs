@@ -12,8 +12,10 @@
 pub(crate) mod answers;
 pub(crate) mod ids;
 pub(crate) mod producer;
+mod runs;
 pub(crate) mod signature;
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -26,8 +28,9 @@ use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::reason::Reason;
 use unibus_proto::row::{GroupRow, ProducerRow, RoomRow};
+use unibus_proto::run::continues_run;
 use unibus_proto::v1::publish_outcome::Outcome;
-use unibus_proto::v1::{OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
+use unibus_proto::v1::{Header, Original, OutgoingMessage, PublishOutcome, Reject, SealedBody, Stored, Upload};
 use unibus_proto::validate::find_size_violation;
 use unibus_trust::{mutants, room_closed_error};
 
@@ -36,21 +39,26 @@ use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring::{KeyringUseCache, takes_guests};
 use crate::key::Key;
-use crate::level::{KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
+use crate::level::{ENVELOPES_LEVEL, KEYRINGS_LEVEL, LETTER_ROSTERS_LEVEL, REPLIES_LEVEL};
 use crate::meta::recovery;
 use crate::publish::answers::PriorAnswer;
 use crate::publish::ids::{IdKind, IdStore, IdVerdict, ScopedId};
 use crate::publish::producer::Producer;
+use crate::publish::runs::CheckedRun;
 use crate::room::access;
 use crate::room::bar;
 use crate::room::closing;
 use crate::room::copy;
+use crate::room::envelopes::{self, Accepted, Outside};
 use crate::room::files::{self, Amount};
 use crate::room::is_ephemeral;
 use crate::room::retention;
-use crate::room::timeline::{Appender, Sender};
+use crate::room::timeline::{Appender, Labels, Sender};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step};
+
+/// Maximum number of bytes that encryption may add to a body below [`ENVELOPES_LEVEL`].
+const BARE_SEAL_BYTES_MAX: usize = 4 << 10;
 
 pub(crate) fn apply_publish_batch(step: &mut Step<'_>, batch: PublishBatch) -> Result<CommandReply, Reject> {
     let mut groups = vec![GroupOutcome::default(); batch.groups.len()];
@@ -110,10 +118,18 @@ fn ordered_groups(groups: Vec<PublishGroup>) -> Vec<(usize, PublishGroup)> {
     groups
 }
 
-fn apply_publish_group(step: &mut Step<'_>, cache: &mut BatchCache, group: PublishGroup) -> Vec<PublishOutcome> {
+fn apply_publish_group(step: &mut Step<'_>, cache: &mut BatchCache, mut group: PublishGroup) -> Vec<PublishOutcome> {
+    if step.group.feature_level < ENVELOPES_LEVEL {
+        // Older nodes do not know these fields, and all replicas must give the same answers.
+        for message in &mut group.messages {
+            message.run_position = None;
+            message.original_id.clear();
+            message.id.iter_mut().for_each(|id| id.readable_hashes.clear());
+        }
+    }
     let (first_number, count) = (group.first_number, group.messages.len() as u32);
     match GroupPublisher::open(step, cache, &group) {
-        Ok(publishing) => publishing.publish_messages(step, first_number, group.messages),
+        Ok(publishing) => publishing.publish_messages(step, first_number, &group.messages),
         Err(reject) => vec![PublishOutcome { first_number, count, outcome: Some(Outcome::Reject(reject)) }],
     }
 }
@@ -130,6 +146,10 @@ struct GroupPublisher<'a> {
     /// Time to live of the messages in ms; 0 = no limit.
     ttl_ms: u64,
     appender: Appender,
+    /// The room's next sequence before the first of these messages.
+    first_sequence: u64,
+    /// The messages of the current run that have got sequences, with their positions.
+    accepted_of_run: Vec<(usize, Labels)>,
     outcomes: Vec<PublishOutcome>,
 }
 
@@ -188,6 +208,8 @@ impl<'a> GroupPublisher<'a> {
         let appender = Appender::for_messages(&sender, &group.messages, group.ttl_ms);
         Ok(Self {
             ids,
+            first_sequence: room.row.next_sequence,
+            accepted_of_run: Vec::new(),
             room,
             denied,
             producer,
@@ -203,11 +225,19 @@ impl<'a> GroupPublisher<'a> {
         mut self,
         step: &mut Step<'_>,
         first_number: u64,
-        messages: Vec<OutgoingMessage>,
+        messages: &[OutgoingMessage],
     ) -> Vec<PublishOutcome> {
-        for (number, message) in (first_number..).zip(messages) {
-            let outcome = self.process_message(step, number, message);
-            push_outcome(&mut self.outcomes, number, outcome);
+        let mut number = first_number;
+        for together in messages.chunk_by(continues_run) {
+            let run = together[0].run_position.map(|_| self.check_run(step, together));
+            for message in together {
+                let outcome = self.process_message(step, number, message, run.as_ref());
+                push_outcome(&mut self.outcomes, number, outcome);
+                number += 1;
+            }
+            if let Some(run) = run {
+                self.store_run(step, run);
+            }
         }
         if !self.appender.is_empty() {
             self.room.is_changed = true;
@@ -216,20 +246,25 @@ impl<'a> GroupPublisher<'a> {
         self.outcomes
     }
 
-    fn process_message(&mut self, step: &mut Step<'_>, number: u64, message: OutgoingMessage) -> Outcome {
-        let content = producer::content_checksum(signature::comparable_headers(&self.room.row, &message), &message);
+    /// Answers one message, and stores it if it is new. `run` is the record to which it belongs.
+    fn process_message(
+        &mut self,
+        step: &mut Step<'_>,
+        number: u64,
+        message: &OutgoingMessage,
+        run: Option<&CheckedRun>,
+    ) -> Outcome {
+        let content = match run {
+            Some(run) => run.checksum_of(message),
+            None => producer::content_checksum(signature::comparable_headers(&self.room.row, message), message),
+        };
         let digest = producer::extend_checksum_with_id(content, message.id.as_deref());
         if let Some(known) = self.producer.look_up(step.rows, number, digest) {
             if mutants::is(mutants::STORED_AGAIN) && matches!(known, PriorAnswer::Stored(_)) {
-                let again = self.appender.push_message(&mut self.room.row, step.now(), &self.sender, number, message);
-                return Outcome::Stored(Stored { first_sequence: again.0 });
+                return Outcome::Stored(Stored { first_sequence: self.store_message(step, number, message, None).0 });
             }
-            return self.repeat_prior_answer(
-                number,
-                known,
-                &message,
-                body_bytes_max(&step.group, &self.room.row, &message),
-            );
+            let body_max = body_bytes_max(&step.group, &self.room.row, message);
+            return self.repeat_prior_answer(number, known, message, body_max);
         }
         let next = self.producer.next_number();
         if number != next {
@@ -240,22 +275,26 @@ impl<'a> GroupPublisher<'a> {
         {
             return Outcome::Reject(reject.clone());
         }
-        let sealed = match self.validate_message(step, &message) {
-            Ok(sealed) => sealed,
+
+        let headers = run.map_or(&message.headers[..], |run| run.headers_of(message));
+        let (sealed, accepted) = match self.validate_message(step, message, headers, run) {
+            Ok(valid) => valid,
             Err(reject) => return self.reject_message(step, reject, digest),
         };
         let sender = (self.ids.user.as_str(), self.ids.producer);
-        let original = match copy::check_original(step.group.feature_level, &self.room.row, sender, &message) {
+        let original = match copy::check_original(step.group.feature_level, &self.room.row, sender, message) {
             Ok(original) => original,
             Err(reject) => return self.reject_message(step, reject, digest),
         };
         let upload = message.upload.filter(|upload| upload.id != 0 && step.has_uploads_level());
-        if let Err(reject) = upload.map_or(Ok(()), |upload| self.check_upload(step, upload, &message)) {
+        if let Err(reject) = upload.map_or(Ok(()), |upload| self.check_upload(step, upload, message)) {
             self.abandon_upload(step, upload);
             return self.reject_message(step, reject, digest);
         }
         if let Some(sent) = &message.id {
-            let id = ScopedId { room: self.ids.room, user: self.ids.user.as_str(), kind: IdKind::Message, sent };
+            let looks_up_readable = envelopes::looks_up_readable_ids(&self.room.row, step.now());
+            let user = self.ids.user.as_str();
+            let id = ScopedId { room: self.ids.room, user, kind: IdKind::Message, sent, looks_up_readable };
             let store = self.room.message_ids.get_or_insert_with(|| IdStore::open(step.rows, id.room));
             let verdict = id.claim(step, store, &self.room.row, sealed.is_none().then_some(content));
             if !matches!(verdict, IdVerdict::New) {
@@ -264,7 +303,7 @@ impl<'a> GroupPublisher<'a> {
             match verdict {
                 IdVerdict::New => {}
                 IdVerdict::Duplicate(sequence) => {
-                    return self.answer_duplicate(step, sequence, digest, sealed.as_ref());
+                    return self.answer_duplicate(step, sequence, digest, sealed.as_deref());
                 }
                 IdVerdict::Reused => return self.reject_message(step, id_reused_error(), digest),
                 IdVerdict::Gap => return self.reject_message(step, batch_gap_error(), digest),
@@ -272,26 +311,49 @@ impl<'a> GroupPublisher<'a> {
             }
         }
 
-        self.room.pending_skips.record_message(self.room.row.next_sequence, &message, step.now(), self.ttl_ms);
-        let is_part = message.part;
-        let sequence =
-            self.appender.push_with_original(&mut self.room.row, step.now(), &self.sender, number, message, original);
+        accepted.record(&mut self.room.row, step.now());
+        let next_sequence = self.room.row.next_sequence;
+        self.room.pending_skips.record_message(next_sequence, message.part, headers, step.now(), self.ttl_ms);
+        let sequence = self.store_message(step, number, message, original);
         copy::record_copied(&mut self.room.row, original);
         let room = (self.ids.room, &mut self.room.row);
         match upload {
-            Some(upload) if is_part => {
+            Some(upload) if message.part => {
                 let bytes = self.appender.assign_last_to_upload(upload.id);
                 files::add_part(step, room, (self.ids.user.as_str(), upload), sequence.0, bytes);
             }
             Some(Upload { id, .. }) => files::complete_file(step, room, id, sequence.0),
             None => {}
         }
-        if let Some(sealed) = sealed.as_ref().filter(|_| step.has_keyrings_level()) {
+        if let Some(sealed) = sealed.as_deref().filter(|_| step.has_keyrings_level()) {
             self.keys.record_stored(self.ids.room, sealed, sequence);
         }
         let saved = sealed.filter(|sealed| !(sealed.in_memory && step.has_keyrings_level()));
-        self.producer.record_stored(step.rows, sequence, digest, saved);
+        self.producer.record_stored(step.rows, sequence, digest, saved.map(Cow::into_owned));
         Outcome::Stored(Stored { first_sequence: sequence.0 })
+    }
+
+    /// Gives a message the room's next sequence. If it belongs to a run, [`store_run`](Self::store_run) encodes it.
+    fn store_message(
+        &mut self,
+        step: &Step<'_>,
+        number: u64,
+        message: &OutgoingMessage,
+        original: Option<Original>,
+    ) -> Sequence {
+        let room = &mut self.room.row;
+        let id = match &message.id {
+            _ if step.group.feature_level < ENVELOPES_LEVEL || message.part || !ids::shows_ids(room) => String::new(),
+            _ if original.is_some() => message.original_id.clone(),
+            id => id.as_ref().map(|id| id.shown()).unwrap_or_default(),
+        };
+        let labels = Labels { number, original, id };
+        let Some(position) = message.run_position else {
+            return self.appender.push_message(room, step.now(), &self.sender, message, labels);
+        };
+        self.accepted_of_run.push((position as usize, labels));
+        room.next_sequence += 1;
+        Sequence(room.next_sequence - 1)
     }
 
     fn check_upload(&self, step: &Step<'_>, upload: Upload, message: &OutgoingMessage) -> Result<(), Reject> {
@@ -334,25 +396,40 @@ impl<'a> GroupPublisher<'a> {
         Outcome::Duplicate(Stored { first_sequence: sequence.0 })
     }
 
-    /// Checks whether the message may be stored. In an encrypted room, returns the decoded envelope of its encrypted
-    /// body.
-    fn validate_message(&mut self, step: &Step<'_>, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
+    /// Checks whether a message with these `headers` may be stored. In an encrypted room, also returns its decoded body,
+    /// or the head of its run.
+    fn validate_message<'r>(
+        &mut self,
+        step: &Step<'_>,
+        message: &OutgoingMessage,
+        headers: &[Header],
+        run: Option<&'r CheckedRun>,
+    ) -> Result<(Option<Cow<'r, SealedBody>>, Accepted), Reject> {
         if let Some(reject) = &self.denied {
             return Err(reject.clone());
         }
         let room = &self.room.row;
         if let Some(question) = message.reply_to.as_ref().filter(|_| step.group.feature_level >= REPLIES_LEVEL) {
-            let end = self.appender.first_sequence(room);
-            let is_kept = recovery::is_position_valid(step, (self.ids.room, room), end, question);
+            let is_kept = recovery::is_position_valid(step, (self.ids.room, room), self.first_sequence, question);
             require(is_kept && question.room_id[..] == self.ids.room.0, || reply_target_lost_error(message))?;
         }
-        let sealed = check_message(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?;
+        let sealed = match run {
+            Some(run) => Some(Cow::Borrowed(run.head()?)),
+            None => check_message(step.rows, &step.group, (self.ids.room, room), self.ids.device, self.keys, message)?
+                .map(Cow::Owned),
+        };
+        let Some(sealed) = sealed else { return Ok((None, Accepted::default())) };
 
         // Guests cannot send letters, so nobody could read a message of theirs that names no keyring.
-        let needs_letters = takes_guests(room) && sealed.as_ref().is_some_and(|sealed| sealed.keyring_id.is_empty());
+        let needs_letters = takes_guests(room) && sealed.keyring_id.is_empty();
         let is_member = || bar::read_effective_member(step.rows, self.ids.room, self.ids.user.as_str()).is_some();
         require(!needs_letters || is_member(), || guest_without_keyring_error(room))?;
-        Ok(sealed)
+
+        let SealedBody { has_envelope, naming_key, .. } = *sealed;
+        let outside = Outside { has_envelope, naming_key, id: message.id.as_deref(), headers };
+        let message_ids = &mut self.room.message_ids;
+        let has_ids = || !message_ids.get_or_insert_with(|| IdStore::open(step.rows, self.ids.room)).is_empty();
+        Ok((Some(sealed), envelopes::check(step, room, &outside, has_ids)?))
     }
 
     fn repeat_prior_answer(
@@ -390,12 +467,14 @@ impl Machine {
         let Ok(ids) = PublisherIds::from_publish_group(group) else { return vec![false; group.messages.len()] };
         let producer: Option<ProducerRow> = rows::get(self.rows(), &Key::Producer(ids.room, ids.producer));
         let last_number = producer.map_or(0, |producer| producer.last_number);
+        let looks_up_readable = self.looks_up_readable_ids(ids.room);
         let is_repeat = |(message, number): (&OutgoingMessage, u64)| {
             let id = message.id.as_deref().map(|sent| ScopedId {
                 room: ids.room,
                 user: &group.user,
                 kind: IdKind::Message,
                 sent,
+                looks_up_readable,
             });
             number <= last_number || id.is_some_and(|id| id.is_stored(self.rows()))
         };
@@ -416,7 +495,7 @@ impl Machine {
 }
 
 /// Checks a message's size, that it has a signature if the room requires one, and that it is encrypted with current
-/// keys. In an encrypted room, returns the decoded envelope of its body.
+/// keys. In an encrypted room, returns its decoded body.
 fn check_message(
     rows: &dyn Rows,
     group: &GroupRow,
@@ -431,12 +510,24 @@ fn check_message(
     signature::require_signature(room, message)?;
     let sealed = sealed_with(room, message)?;
     if let Some(sealed) = sealed.as_ref().filter(|_| group.feature_level >= KEYRINGS_LEVEL) {
-        require(!recovery::was_restored_since(group, sealed.history), stale_epoch_error)?;
-        require(keys.has_keys_for(rows, group, (id, room), device, sealed), stale_epoch_error)?;
-        let height = sealed.roster_height.filter(|_| group.feature_level >= LETTER_ROSTERS_LEVEL);
-        require(height.is_none_or(|height| height == room.roster_height), stale_epoch_error)?;
+        check_keys(rows, group, (id, room), device, keys, sealed)?;
     }
     Ok(sealed)
+}
+
+/// Checks that every current reader can get the key of an encrypted message.
+fn check_keys(
+    rows: &dyn Rows,
+    group: &GroupRow,
+    (id, room): (RoomId, &RoomRow),
+    device: DeviceId,
+    keys: &mut KeyringUseCache,
+    sealed: &SealedBody,
+) -> Result<(), Reject> {
+    require(!recovery::was_restored_since(group, sealed.history), stale_epoch_error)?;
+    require(keys.has_keys_for(rows, group, (id, room), device, sealed), stale_epoch_error)?;
+    let height = sealed.roster_height.filter(|_| group.feature_level >= LETTER_ROSTERS_LEVEL);
+    require(height.is_none_or(|height| height == room.roster_height), stale_epoch_error)
 }
 
 /// Builds the rejection for a message that was proposed for an ephemeral room. Nodes deliver such messages directly, so
@@ -511,6 +602,7 @@ fn rebuild_reject(
         Ok(ErrorCode::QuotaExceeded) => files::file_too_large_error(),
         Ok(ErrorCode::OutOfRange) => reply_target_lost_error(message),
         Ok(ErrorCode::IdReused) => id_reused_error(),
+        Ok(ErrorCode::VersionSkew) => envelopes::readable_refused_error(),
         Ok(ErrorCode::Invalid) => find_size_violation(message, body_max).unwrap_or_else(before),
         _ => before(),
     }
@@ -553,10 +645,14 @@ fn out_of_order_error(number: u64, next: u64) -> Reject {
 /// Returns the maximum size of this message's body in this room, including the overhead of encryption.
 fn body_bytes_max(group: &GroupRow, room: &RoomRow, message: &OutgoingMessage) -> usize {
     let is_sealed = !message.part && room.policy.is_some_and(|policy| policy.encrypt);
-    if is_sealed && group.feature_level >= KEYRINGS_LEVEL { BODY_BYTES_MAX + SEAL_BYTES_MAX } else { BODY_BYTES_MAX }
+    match group.feature_level {
+        ENVELOPES_LEVEL.. if is_sealed => BODY_BYTES_MAX + SEAL_BYTES_MAX,
+        KEYRINGS_LEVEL.. if is_sealed => BODY_BYTES_MAX + BARE_SEAL_BYTES_MAX,
+        _ => BODY_BYTES_MAX,
+    }
 }
 
-/// Decodes the envelope of an encrypted message. Returns `None` in a plaintext room, and for parts of uploaded files.
+/// Decodes the body of an encrypted message. Returns `None` in a plaintext room, and for parts of uploaded files.
 /// Fails if the message is not encrypted, or if its keys are not of the room's current generation (epoch).
 pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<SealedBody>, Reject> {
     // Parts of blobs are sealed with keys of their own, which a node cannot check.
@@ -564,9 +660,13 @@ pub fn sealed_with(room: &RoomRow, message: &OutgoingMessage) -> Result<Option<S
         return Ok(None);
     }
     let sealed = SealedBody::decode(message.body.clone()).map_err(|_| not_encrypted_error())?;
-    require(sealed.session_id.len() == 32 && !sealed.ciphertext.is_empty(), not_encrypted_error)?;
-    require(sealed.epoch == room.epoch, stale_epoch_error)?;
+    check_epoch(room, &sealed)?;
     Ok(Some(sealed))
+}
+
+fn check_epoch(room: &RoomRow, sealed: &SealedBody) -> Result<(), Reject> {
+    require(sealed.session_id.len() == 32 && !sealed.ciphertext.is_empty(), not_encrypted_error)?;
+    require(sealed.epoch == room.epoch, stale_epoch_error)
 }
 
 fn not_encrypted_error() -> Reject {

@@ -10,7 +10,7 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::restore_room_request::Step as RestoreStep;
 use unibus_proto::v1::{Original, OutgoingMessage, Reject, RoomCopy};
 
-use super::{closing, roster_sequence_count};
+use super::{closing, envelopes, roster_sequence_count};
 use crate::apply::Machine;
 use crate::key::Key;
 use crate::level::ROOM_COPIES_LEVEL;
@@ -43,6 +43,7 @@ pub(crate) fn restore_room(step: &mut Step<'_>, restore: RoomRestore) -> Result<
         (RestoreStep::Ids, Some(copy)) => {
             require_at_most(restore.ids.len(), BATCH_MESSAGES_MAX, "message ids")?;
             ids::restore_ids(step, (id, &room), &restore.ids)?;
+            envelopes::record_restored_ids(&mut room, step.now());
             copy
         }
         (RestoreStep::Finish, Some(copy)) => RoomCopy { is_complete: true, ..copy },

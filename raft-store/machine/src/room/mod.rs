@@ -8,6 +8,7 @@ pub(crate) mod bar;
 pub(crate) mod capacity;
 pub(crate) mod closing;
 pub(crate) mod copy;
+pub(crate) mod envelopes;
 pub(crate) mod epoch;
 pub(crate) mod files;
 pub(crate) mod gaps;
@@ -35,7 +36,7 @@ use crate::consumer::filter;
 use crate::e2e::keyring::invitees;
 use crate::event::Event;
 use crate::key::Key;
-use crate::level::{GUESTS_LEVEL, ID_WINDOW_LEVEL, KEY_ENDS_LEVEL};
+use crate::level::{ENVELOPES_LEVEL, GUESTS_LEVEL, ID_WINDOW_LEVEL, KEY_ENDS_LEVEL};
 use crate::publish::ids;
 use crate::room::roster::verify_roster;
 use crate::room::timeline::Appender;
@@ -78,6 +79,7 @@ pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<Com
     row.until_acked &= create.until_acked;
     row.keyrings &= step.has_keyrings_level();
     row.guests &= step.group.feature_level >= GUESTS_LEVEL;
+    row.hides_ids &= step.group.feature_level >= ENVELOPES_LEVEL;
     if step.group.feature_level < ID_WINDOW_LEVEL {
         row.id_window_ms = 0;
     }

@@ -195,8 +195,9 @@ pub(crate) fn add_to_spans(
     let is_sized_room = room.until_acked && step.has_gaps_level();
     // The sizes of the newest span, which go back into it before it is closed and at the end.
     let mut sizes = room.newest.as_ref().map(|span| span.sizes.to_vec()).unwrap_or_default();
-    for StoredDelivery { sequence, at_ms, bytes } in deliveries {
-        let upload = uploads.get(&sequence.0).copied().unwrap_or(0);
+    let at_ms = first.at_ms;
+    for (sequence, bytes) in deliveries.iter().flat_map(sizes_by_sequence) {
+        let upload = uploads.get(&sequence).copied().unwrap_or(0);
         let is_sized = is_sized_room || upload != 0;
         let is_closed = |span: &mut SpanRow| {
             let is_other_kind = span.upload != upload || sizes.is_empty() == is_sized;
@@ -206,30 +207,38 @@ pub(crate) fn add_to_spans(
                 || span.last_ms < step.group.outage_ended_ms && !mutants::is(mutants::SPAN_CROSSES_OUTAGE)
                 || span.first_sequence < room.floor
                 || is_sized && span.count >= SIZED_SPAN_ENTRIES_MAX
-                || is_span_full(span, &policy, segment, *at_ms)
+                || is_span_full(span, &policy, segment, at_ms)
         };
         if let Some(span) = room.newest.take_if(is_closed) {
             let span = SpanRow { sizes: std::mem::take(&mut sizes).into(), ..span };
             spans::store_closed_span(step.rows, (id, room), span);
         }
         if is_sized {
-            encode_varint(bytes.len() as u64, &mut sizes);
+            encode_varint(bytes, &mut sizes);
         }
 
-        let first_ms = *at_ms;
+        let first_ms = at_ms;
         let fresh =
-            || SpanRow { first_sequence: sequence.0, segment, first_ms, expires_ms, upload, ..SpanRow::default() };
+            || SpanRow { first_sequence: sequence, segment, first_ms, expires_ms, upload, ..SpanRow::default() };
         let span = room.newest.get_or_insert_with(fresh);
         span.count += 1;
-        span.bytes += bytes.len() as u64;
-        span.last_ms = *at_ms;
+        span.bytes += bytes;
+        span.last_ms = at_ms;
         span.expires_ms = if span.expires_ms == 0 || expires_ms == 0 { 0 } else { span.expires_ms.max(expires_ms) };
-        room.size_bytes += bytes.len() as u64;
+        room.size_bytes += bytes;
+        step.group.segment_live += 1;
     }
     if let Some(span) = &mut room.newest {
         span.sizes = sizes.into();
     }
-    step.group.segment_live += deliveries.len() as u64;
+}
+
+/// Lists the sequences of an entry, each with its size in bytes. The messages of a run share their record's size equally.
+fn sizes_by_sequence(entry: &StoredDelivery) -> impl Iterator<Item = (u64, u64)> {
+    let sequences = entry.sequences();
+    let count = sequences.end - sequences.start;
+    let bytes = entry.bytes.len() as u64;
+    sequences.zip((0..).map(move |position| bytes / count + u64::from(position < bytes % count)))
 }
 
 /// Sets the time at which all of a room's stored entries expire, by updating each span (a range of entries that

@@ -7,13 +7,13 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{self, WireType, encode_key, encode_varint};
 use unibus_proto::code::ErrorCode;
-use unibus_proto::delivery::put_expires_ms;
+use unibus_proto::delivery::{count_of, put_expires_ms};
 use unibus_proto::fields::{invalid, parse_hash, reject, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::log::SegmentSealed;
 use unibus_proto::position::Sequence;
 use unibus_proto::row::{GroupRow, RoomRow, SegmentRow};
-use unibus_proto::v1::{Delivery, Original, OutgoingMessage, Reject, StoredMessage, delivery};
+use unibus_proto::v1::{Delivery, Original, OutgoingMessage, Reject, StoredMessage, StoredRun, delivery};
 use unibus_trust::mutants;
 
 use crate::event::{Event, StoredDelivery};
@@ -39,8 +39,10 @@ const MESSAGE_NUMBER_FIELD: u32 = 4;
 const MESSAGE_HEADERS_FIELD: u32 = 5;
 /// Protobuf field number of the body in a `StoredMessage`.
 const MESSAGE_BODY_FIELD: u32 = 6;
-/// Protobuf field number of the original in a `StoredMessage`. Only this field follows the body.
+/// Protobuf field number of the original in a `StoredMessage`.
 const MESSAGE_ORIGINAL_FIELD: u32 = 7;
+/// Protobuf field number of the id in a `StoredMessage`.
+const MESSAGE_ID_FIELD: u32 = 8;
 /// Size of an encoded delivery without its sender, headers and body, in bytes, rounded up.
 const DELIVERY_OVERHEAD_BYTES: usize = 64;
 
@@ -48,6 +50,8 @@ const DELIVERY_OVERHEAD_BYTES: usize = 64;
 #[derive(Default)]
 pub(crate) struct Appender {
     deliveries: Vec<StoredDelivery>,
+    /// Number of sequences that `deliveries` take.
+    count: u64,
     bytes: u64,
     /// Buffer into which the next entry is encoded. All entries of this appender share its allocation.
     buffer: BytesMut,
@@ -71,6 +75,17 @@ impl Sender {
     }
 }
 
+/// What a stored message has beside its sender and its content.
+#[derive(Default)]
+pub(crate) struct Labels {
+    /// The number that its producer gave it.
+    pub number: u64,
+    /// Set if it is a copy from a backup.
+    pub original: Option<Original>,
+    /// The id that readers get; empty = none.
+    pub id: String,
+}
+
 /// Returns an upper bound of the size of a message's encoded entry, in bytes.
 fn entry_bytes_max(sender: &Sender, message: &OutgoingMessage) -> usize {
     message.encoded_len() + sender.0.len() + DELIVERY_OVERHEAD_BYTES
@@ -91,9 +106,16 @@ fn number_field_len(field: u32, value: u64) -> usize {
 impl Appender {
     /// Creates an appender with enough capacity for `messages`. `ttl_ms` is their time to live, or 0 for no limit.
     pub(crate) fn for_messages(sender: &Sender, messages: &[OutgoingMessage], ttl_ms: u64) -> Self {
-        let buffer = BytesMut::with_capacity(messages.iter().map(|message| entry_bytes_max(sender, message)).sum());
+        let entries = || messages.iter().filter(|message| message.run_position.is_none() || !message.body.is_empty());
+        let buffer = BytesMut::with_capacity(entries().map(|message| entry_bytes_max(sender, message)).sum());
         let head = Vec::with_capacity(sender.0.len() + DELIVERY_OVERHEAD_BYTES);
-        Self { deliveries: Vec::with_capacity(messages.len()), buffer, head, ttl_ms: Some(ttl_ms), ..Self::default() }
+        Self {
+            deliveries: Vec::with_capacity(entries().count()),
+            buffer,
+            head,
+            ttl_ms: Some(ttl_ms),
+            ..Self::default()
+        }
     }
 
     /// Gives the entry the room's next sequence and encodes it.
@@ -103,6 +125,13 @@ impl Appender {
         self.finish_entry(room, at_ms)
     }
 
+    /// Gives the messages of a run the room's next sequences, and encodes them as one entry.
+    pub(crate) fn push_run(&mut self, room: &mut RoomRow, at_ms: u64, run: StoredRun) {
+        let entry = Some(delivery::Entry::Run(run));
+        Delivery { sequence: room.next_sequence, time_ms: at_ms, entry }.encode_raw(&mut self.buffer);
+        self.finish_message(room, at_ms);
+    }
+
     /// Gives a message the room's next sequence and encodes it. The bytes are the same as from [`push`](Self::push),
     /// but no `Delivery` is built first.
     pub(crate) fn push_message(
@@ -110,30 +139,19 @@ impl Appender {
         room: &mut RoomRow,
         at_ms: u64,
         sender: &Sender,
-        number: u64,
-        message: OutgoingMessage,
-    ) -> Sequence {
-        self.push_with_original(room, at_ms, sender, number, message, None)
-    }
-
-    /// Like [`push_message`](Self::push_message), for a message that may be a copy from a backup.
-    pub(crate) fn push_with_original(
-        &mut self,
-        room: &mut RoomRow,
-        at_ms: u64,
-        sender: &Sender,
-        number: u64,
-        message: OutgoingMessage,
-        original: Option<Original>,
+        message: &OutgoingMessage,
+        Labels { number, original, id }: Labels,
     ) -> Sequence {
         let OutgoingMessage { headers, body, part, .. } = message;
-        let field = if part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
-        let body_bytes = if body.is_empty() { 0 } else { encoding::bytes::encoded_len(MESSAGE_BODY_FIELD, &body) };
+        let field = if *part { DELIVERY_PART_FIELD } else { DELIVERY_MESSAGE_FIELD };
+        let body_bytes = if body.is_empty() { 0 } else { encoding::bytes::encoded_len(MESSAGE_BODY_FIELD, body) };
+        let id_bytes = if id.is_empty() { 0 } else { encoding::string::encoded_len(MESSAGE_ID_FIELD, &id) };
         let length = sender.0.len()
             + number_field_len(MESSAGE_NUMBER_FIELD, number)
-            + encoding::message::encoded_len_repeated(MESSAGE_HEADERS_FIELD, &headers)
+            + encoding::message::encoded_len_repeated(MESSAGE_HEADERS_FIELD, headers)
             + body_bytes
-            + original.map_or(0, |original| encoding::message::encoded_len(MESSAGE_ORIGINAL_FIELD, &original));
+            + original.map_or(0, |original| encoding::message::encoded_len(MESSAGE_ORIGINAL_FIELD, &original))
+            + id_bytes;
 
         let head = &mut self.head;
         head.clear();
@@ -143,17 +161,24 @@ impl Appender {
         encode_varint(length as u64, head);
         head.extend_from_slice(&sender.0);
         put_number_field(MESSAGE_NUMBER_FIELD, number, head);
-        encoding::message::encode_repeated(MESSAGE_HEADERS_FIELD, &headers, head);
+        encoding::message::encode_repeated(MESSAGE_HEADERS_FIELD, headers, head);
         if !body.is_empty() {
             encode_key(MESSAGE_BODY_FIELD, WireType::LengthDelimited, head);
             encode_varint(body.len() as u64, head);
         }
 
         self.buffer.extend_from_slice(&self.head);
-        self.buffer.extend_from_slice(&body);
+        self.buffer.extend_from_slice(body);
         if let Some(original) = &original {
             encoding::message::encode(MESSAGE_ORIGINAL_FIELD, original, &mut self.buffer);
         }
+        if !id.is_empty() {
+            encoding::string::encode(MESSAGE_ID_FIELD, &id, &mut self.buffer);
+        }
+        self.finish_message(room, at_ms)
+    }
+
+    fn finish_message(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
         put_expires_ms(retention::expires_ms(at_ms, self.ttl_ms.unwrap_or_default()), &mut self.buffer);
         self.finish_entry(room, at_ms)
     }
@@ -161,7 +186,9 @@ impl Appender {
     /// Takes the encoded bytes from the buffer as the room's next entry, and returns its sequence.
     fn finish_entry(&mut self, room: &mut RoomRow, at_ms: u64) -> Sequence {
         let (sequence, bytes) = (Sequence(room.next_sequence), self.buffer.split().freeze());
-        room.next_sequence += 1;
+        let count = count_of(&bytes);
+        room.next_sequence += count;
+        self.count += count;
         if mutants::is(mutants::SEQUENCE_SKIPPED) && sequence.0 % 50 == 49 {
             room.next_sequence += 1;
         }
@@ -181,19 +208,13 @@ impl Appender {
     pub(crate) fn amount_with(&self, sender: &Sender, message: &OutgoingMessage, level: u32) -> Amount {
         let uncounted_parts = if level >= FILE_COUNTS_LEVEL { self.uploads.len() } else { 0 };
         Amount {
-            entries: (self.deliveries.len() - uncounted_parts) as u64 + 1,
+            entries: self.count - uncounted_parts as u64 + 1,
             bytes: self.bytes + entry_bytes_max(sender, message) as u64,
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.deliveries.is_empty()
-    }
-
-    /// Returns the sequence of the first entry that this appender has collected, or the room's next sequence if it is
-    /// empty.
-    pub(crate) fn first_sequence(&self, room: &RoomRow) -> u64 {
-        room.next_sequence - self.deliveries.len() as u64
     }
 
     /// Passes the collected entries to the open segment, and completes the segment if it is full.
@@ -300,12 +321,14 @@ mod tests {
             for (number, message) in (first..).zip(messages) {
                 let (device_id, producer_id, sequence) = (device_id.clone(), producer_id.clone(), room.next_sequence);
                 let OutgoingMessage { headers, body, part, .. } = message.clone();
-                let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body, original: None };
+                let id = headers.first().map(|header| header.name.clone()).unwrap_or_default();
+                let labels = Labels { number, original: None, id: id.clone() };
+                let stored = StoredMessage { user: user.clone(), device_id, producer_id, number, headers, body, original: None, id };
                 let entry = if part { delivery::Entry::Part(stored) } else { delivery::Entry::Message(stored) };
                 let entry = Some(entry);
                 let mut wanted = BytesMut::from(&Delivery { sequence, time_ms: at_ms, entry }.encode_to_vec()[..]);
                 put_expires_ms(retention::expires_ms(at_ms, ttl_ms), &mut wanted);
-                appender.push_message(&mut room, at_ms, &sender, number, message);
+                appender.push_message(&mut room, at_ms, &sender, &message, labels);
                 prop_assert_eq!(&appender.deliveries.last().expect("pushed").bytes[..], &wanted[..]);
             }
             let bytes: usize = appender.deliveries.iter().map(|delivery| delivery.bytes.len()).sum();

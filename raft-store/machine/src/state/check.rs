@@ -99,7 +99,8 @@ pub(crate) fn check_invariants(machine: &Machine) -> Result {
 fn check_keyring_entry_counts(rows: &dyn Rows, mut used: BTreeMap<(RoomId, Vec<u8>), u64>) -> Result {
     check_each_row::<KeyringRow>(rows, &[ordinal::KEYRING], |key, keyring| {
         let Key::Keyring(room, id) = key else { return Ok(()) };
-        let entries = used.remove(&(room, id.to_vec())).unwrap_or_default();
+        let is_naming = rows::get::<RoomRow>(rows, &Key::Room(room)).is_some_and(|room| room.naming_keyring == id[..]);
+        let entries = used.remove(&(room, id.to_vec())).unwrap_or_default() + u64::from(is_naming);
         ensure(entries == keyring.entries, || format!("{entries} entries, but it counts {}", keyring.entries))
     })?;
     let is_removed = |room| rows::get::<RoomRow>(rows, &Key::Room(room)).is_none_or(|room| closing::is_closed(&room));

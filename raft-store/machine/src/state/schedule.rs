@@ -20,8 +20,9 @@ use crate::backlog::PendingSkips;
 use crate::consumer;
 use crate::e2e::keyring;
 use crate::key::Key;
+use crate::publish::ids::shows_ids;
 use crate::room::retention;
-use crate::room::timeline::{Appender, Sender};
+use crate::room::timeline::{Appender, Labels, Sender};
 use crate::rows;
 use crate::step::Step;
 
@@ -162,6 +163,7 @@ fn build_scheduled_message(epoch: u64, entry: &StateEntry, due_ms: u64, missed: 
         ciphertext: content.body,
         keyring_id,
         in_memory: true,
+        has_envelope: entry.terms().is_some_and(|terms| terms.has_envelope),
         ..SealedBody::default()
     };
     OutgoingMessage { headers, body: sealed.encode_to_vec().into(), ..OutgoingMessage::default() }
@@ -178,8 +180,10 @@ fn publish_scheduled_message(
     let sender = Sender::new(&entry.user, &entry.device_id, &Bytes::copy_from_slice(&entry.revision.to_be_bytes()));
     let mut appender = Appender::for_messages(&sender, std::slice::from_ref(&message), 0);
     let mut pending_skips = PendingSkips::default();
-    pending_skips.record_message(room.next_sequence, &message, step.now(), 0);
-    let sequence = appender.push_message(room, step.now(), &sender, entry.firings + 1, message);
+    pending_skips.record_message(room.next_sequence, false, &message.headers, step.now(), 0);
+    let message_id = entry.terms().filter(|_| shows_ids(room)).map(|terms| terms.id.clone()).unwrap_or_default();
+    let labels = Labels { number: entry.firings + 1, original: None, id: message_id };
+    let sequence = appender.push_message(room, step.now(), &sender, &message, labels);
     appender.finish(step, id, room);
     keyring::entries::record_scheduled_message(step.rows, id, keyring_of(Some(entry)), sequence);
 

@@ -29,6 +29,7 @@ use crate::level::{KEPT_EXPIRIES_LEVEL, STATE_LEVEL};
 use crate::publish::id_reused_error;
 use crate::publish::ids::{self, IdKind, IdStore, ScopedId};
 use crate::room::access::{self, RoomAccess};
+use crate::room::envelopes::{self, Accepted, Outside};
 use crate::room::{closing, is_ephemeral};
 use crate::rows;
 use crate::step::{CommandReply, Step};
@@ -105,10 +106,12 @@ fn find_fenced_lock(step: &mut Step<'_>, state: &mut RoomState, fence: &Fence) -
 
 impl AuthorizedWrite {
     /// Applies the write. If the room already knows the write's id, returns the first answer instead.
-    fn apply_unless_duplicate(mut self, step: &mut Step<'_>, state: &mut RoomState) -> WriteResult {
-        let Some(sent) = self.request.id.take() else { return self.apply_write(step, state) };
+    fn apply_unless_duplicate(self, step: &mut Step<'_>, state: &mut RoomState) -> WriteResult {
+        let Some(sent) = self.request.id.clone() else { return self.apply_write(step, state) };
         let user = self.user.clone();
-        let id = ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent };
+        let looks_up_readable = envelopes::looks_up_readable_ids(&self.room, step.now());
+        let id =
+            ScopedId { room: state.id, user: user.as_str(), kind: IdKind::Schedule, sent: &sent, looks_up_readable };
         let mut store = IdStore::open(step.rows, state.id);
         if let Some(first) = id.find(step, &mut store) {
             let content = id.compare_content(&first, None);
@@ -185,6 +188,7 @@ impl AuthorizedWrite {
             self.check_removal(old)?;
         } else {
             self.check_encrypted_and_signed(step, state, &new)?;
+            let accepted = self.check_envelope(step, state, &new)?;
             if self.request.keep_expiry {
                 set_ttl_unless_signed(&mut new, previous_ttl_ms);
             }
@@ -202,6 +206,9 @@ impl AuthorizedWrite {
                 0 => 0,
                 ttl_ms => self.start_ms.saturating_add(ttl_ms),
             };
+            if accepted.record(&mut self.room, step.now()) {
+                rows::put(step.rows, &Key::Room(state.id), &self.room);
+            }
             if kind == StateKind::Schedule {
                 schedule::start_fired_record(step, state.id, old.as_ref(), &new, self.agreed_ms);
             }
@@ -263,6 +270,19 @@ impl AuthorizedWrite {
             );
             reject(ErrorCode::EpochStale, message)
         })
+    }
+
+    /// Checks the id and the headers of an encrypted schedule like those of a message.
+    fn check_envelope(&self, step: &Step<'_>, state: &RoomState, new: &StateEntry) -> Result<Accepted, Reject> {
+        let is_sealed_schedule = new.kind() == StateKind::Schedule && !keyring_of(Some(new)).is_empty();
+        let Some(terms) = new.terms().filter(|_| is_sealed_schedule) else { return Ok(Accepted::default()) };
+        let outside = Outside {
+            has_envelope: terms.has_envelope,
+            naming_key: terms.naming_key,
+            id: self.request.id.as_deref(),
+            headers: &terms.headers,
+        };
+        envelopes::check(step, &self.room, &outside, || !IdStore::open(step.rows, state.id).is_empty())
     }
 
     /// Checks that content is signed with the user key in the room's roster, because readers would refuse any other.

@@ -230,7 +230,10 @@ impl Lab {
         let mut all: Vec<StoredDelivery> = vec![];
         loop {
             let from = Sequence(all.len() as u64);
-            let more = group.read_timeline(room, from, 10_000, 50).await.expect("the timeline is whole");
+            let more = group
+                .read_timeline(room, from, 10_000, 50, unibus_raft_store::Runs::Split)
+                .await
+                .expect("the timeline is whole");
             if more.is_empty() {
                 return all;
             }

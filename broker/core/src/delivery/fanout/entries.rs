@@ -21,8 +21,10 @@ pub struct Entries {
     pub room: RoomId,
     /// Sequence of the first entry.
     pub first: u64,
-    /// Number of entries; at least one.
+    /// Number of sequences that the entries take; at least one.
     pub count: u64,
+    /// True if an entry may be the record of a run.
+    pub has_runs: bool,
     /// The entries, encoded as a chunk of a `DeliveryBatch`.
     pub bytes: Bytes,
     /// Time since boot at which this node learned that the entries were committed; `None` if they were read from the
@@ -46,10 +48,9 @@ impl Entries {
         if first >= end {
             return None;
         }
-        let wanted = (first - self.first) as usize..(end - self.first) as usize;
         let bytes = match end - first == self.count {
             true => self.bytes.clone(),
-            false => cut_chunk(&self.bytes, wanted).expect("this process joined them"),
+            false => cut_chunk(&self.bytes, self.first, first..end).expect("this process joined them"),
         };
         Some(Self { first, count: end - first, bytes, ..*self })
     }
@@ -94,7 +95,7 @@ impl<'a> Joiner<'a> {
     /// chunk is returned.
     pub fn add(&mut self, room: RoomId, delivery: &'a StoredDelivery) -> Option<Entries> {
         let bytes = shown_bytes(&delivery.bytes);
-        let follows = self.pending_deliveries.last().is_some_and(|last| last.sequence.next() == delivery.sequence);
+        let follows = self.pending_deliveries.last().is_some_and(|last| last.sequences().end == delivery.sequence.0);
         let before = match follows && room == self.room && self.bytes + bytes <= CHUNK_BYTES {
             true => None,
             false => self.finish(),
@@ -109,12 +110,13 @@ impl<'a> Joiner<'a> {
     pub fn finish(&mut self) -> Option<Entries> {
         let first = self.pending_deliveries.first()?.sequence.0;
         let mut chunk = ChunkWriter::with_capacity(std::mem::take(&mut self.bytes));
-        let count = self.pending_deliveries.len() as u64;
+        let count = self.pending_deliveries.last()?.sequences().end - first;
+        let has_runs = self.pending_deliveries.iter().any(|delivery| delivery.is_run());
         let expires_ms =
             self.pending_deliveries.iter().map(|delivery| expires_ms(&delivery.bytes)).filter(|ms| *ms > 0).min();
         self.pending_deliveries.drain(..).for_each(|delivery| chunk.push(&delivery.bytes));
         let (bytes, expires_ms) = (chunk.finish(), expires_ms.unwrap_or(0));
-        Some(Entries { room: self.room, first, count, bytes, committed: self.committed, expires_ms })
+        Some(Entries { room: self.room, first, count, has_runs, bytes, committed: self.committed, expires_ms })
     }
 
     /// Combines entries that were read from one room into as few chunks as possible.

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::ops::Range;
 use std::time::Duration;
 
+use prost::Message as _;
 use tokio::task::yield_now;
 use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
 use unibus_proto::code::ErrorCode;
@@ -19,15 +20,17 @@ use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
     AckRequest, AckResponse, Consumer, Delivery, Earliest, ExplainDeliveryRequest, ExplainDeliveryResponse,
-    FetchRequest, FetchResponse, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest,
+    FetchRequest, FetchResponse, Header, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest,
     ListDeadResponse, PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse,
-    Settlement, StoredMessage, delivery, start_from::From,
+    SealedRun, Settlement, delivery, start_from::From,
 };
+use unibus_raft_store::Runs;
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
 use unibus_trust::uses_keyrings;
 
 use super::consumer_access::{AuthorizedConsumer, ConsumerAction, parse_consumer_name};
-use super::keyrings::require_client_level;
+use super::messages::undecodable_entry_failure;
+use super::older_clients::{lacks_envelopes, require_all_readable, require_client_level};
 use crate::service::check::unexpected_reply;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -378,6 +381,7 @@ impl<E: Env> Service<E> {
             // The worker would fail at a job's keyring, and use up one of the job's deliveries at each restart.
             require_client_level(caller, CLIENT_LEVEL)?;
         }
+        let runs = if request.takes_runs { Runs::Whole } else { Runs::Split };
         let ends = now::<E>() + Duration::from_millis(wait_ms).min(FETCH_WAIT_MAX);
         let mut response = FetchResponse::default();
         let mut results =
@@ -399,6 +403,11 @@ impl<E: Env> Service<E> {
         let mut patience = Duration::ZERO;
         while has_results || self.wait_for_jobs(&target, (fetch_id, worker_id), ends, patience).await? {
             self.reauthenticate_stream(caller).await?;
+            if lacks_envelopes(caller) && results.is_none() {
+                replica
+                    .view(|machine| machine.room(permit.room))
+                    .map_or(Ok(()), |room| require_all_readable(caller, &room))?;
+            }
             let keys = self.read_next_ordering_keys(permit, (user, name), looked_at).await?;
             let takes_declined_from = replica.view(|machine| target.declined_jobs_start_sequence(machine));
             let fetch = ConsumerFetch {
@@ -420,7 +429,7 @@ impl<E: Env> Service<E> {
                 Err(error) => return Err(self.explain_lost_room(&target, error).await),
             };
             response.lost.append(&mut fetched.lost);
-            let found = self.build_fetch_response(&target, fetched, bytes_max).await?;
+            let found = self.build_fetch_response(caller, &target, fetched, bytes_max, runs).await?;
             if has_results || !found.deliveries.is_empty() {
                 self.counters().delivered(found.deliveries.len());
                 response = FetchResponse { lost: response.lost, ..found };
@@ -542,15 +551,21 @@ impl<E: Env> Service<E> {
     /// are not jobs are acknowledged at once. Jobs that do not fit into `bytes_max` are given back to the consumer.
     async fn build_fetch_response(
         &self,
+        caller: &Caller,
         target: &AuthorizedConsumer,
         fetched: FetchReply,
         bytes_max: usize,
+        form: Runs,
     ) -> Outcome<FetchResponse> {
-        let mut out = FetchResponseBuilder { bytes_max, lease_id: fetched.lease_id, ..FetchResponseBuilder::default() };
+        let replica = self.shards().group(target.permit.shard)?;
+        // The room's first envelope may have arrived together with this fetch.
+        let room = lacks_envelopes(caller).then(|| replica.view(|machine| machine.room(target.permit.room))).flatten();
+        let end = room.and_then(|room| room.envelopes_from).unwrap_or(u64::MAX);
+        let mut out = FetchResponseBuilder { bytes_max, end, lease_id: fetched.lease_id, ..Default::default() };
         for runs in
             fetched.runs.chunk_by(|run, next| next.first_sequence <= end_sequence_of(run) + READ_GAP_ENTRIES_MAX)
         {
-            self.read_fetched_ranges(&target.permit, runs, &mut out).await?;
+            self.read_fetched_ranges(&target.permit, runs, form, &mut out).await?;
         }
         let FetchResponseBuilder { chunk, deliveries, own_settlements, .. } = out;
         if !own_settlements.is_empty() {
@@ -568,7 +583,6 @@ impl<E: Env> Service<E> {
         }
         let FetchReply { until_ms, confirm, ack_wait_ms, lease_id, .. } = fetched;
         let history = Some(self.history_id_of(permit.shard)?);
-        let replica = self.shards().group(permit.shard)?;
         let order = replica.view(|machine| machine.consumer_order(permit.room, &target.user, &target.name));
         let key_header = order.map(|(key_header, _)| key_header).unwrap_or_default();
         Ok(FetchResponse {
@@ -591,34 +605,35 @@ impl<E: Env> Service<E> {
         &self,
         permit: &Permit,
         runs: &[HandedOut],
+        form: Runs,
         out: &mut FetchResponseBuilder,
     ) -> Outcome<()> {
         let last_end = runs.last().map_or(0, end_sequence_of);
-        let mut read = Vec::<StoredDelivery>::new().into_iter();
-        for run in runs {
-            let mut next = run.first_sequence;
-            while next < end_sequence_of(run) && !out.is_full {
-                if let Some(stored) = read.find(|stored| stored.sequence.0 >= next) {
-                    next += u64::from(out.add_entry(&stored, run.deliveries)?);
-                    continue;
-                }
-                let bytes_left = out.bytes_max.saturating_sub(out.chunk.bytes()).max(1);
-                read = match self
-                    .read_timeline(permit.shard, permit.room, next, bytes_left, (last_end - next) as usize)
-                    .await
-                {
-                    Ok(found) if found.is_empty() => break,
-                    Ok(found) => found.into_iter(),
-                    // Retention removed the messages first; they count as missed once they are given back.
-                    Err(failure) if failure.code == ErrorCode::OutOfRange => break,
-                    Err(failure) => return Err(failure),
-                };
+        let mut next = 0;
+        // The runs that are not read to their end yet.
+        let mut open = runs;
+        while let Some(run) = open.first().filter(|_| !out.is_full) {
+            next = next.max(run.first_sequence);
+            let bytes_left = out.bytes_max.saturating_sub(out.chunk.bytes()).max(1);
+            let count = (last_end - next) as usize;
+            let read = match self.read_records(permit.shard, permit.room, next, bytes_left, count, form).await {
+                // Retention removed the messages first; they count as missed once they are given back.
+                Err(failure) if failure.code == ErrorCode::OutOfRange => Vec::new(),
+                read => read?,
+            };
+            if read.is_empty() {
+                out.release(next..end_sequence_of(run));
+                open = &open[1..];
             }
-            if next < end_sequence_of(run) {
-                let release = build_settlement(next, (end_sequence_of(run) - next) as u32, Became::Release);
-                out.own_settlements.push(Settlement { lease_id: out.lease_id, ..release });
+            for entry in read {
+                next = out.add_record(&entry, open)?;
+                open = &open[open.partition_point(|run| end_sequence_of(run) <= next)..];
+                if out.is_full {
+                    break;
+                }
             }
         }
+        open.iter().for_each(|run| out.release(next.max(run.first_sequence)..end_sequence_of(run)));
         Ok(())
     }
 }
@@ -666,23 +681,65 @@ struct FetchResponseBuilder {
     own_settlements: Vec<Settlement>,
     lease_id: u64,
     bytes_max: usize,
+    /// The sequence from which on the worker cannot read the room's jobs.
+    end: u64,
     is_full: bool,
 }
 
 impl FetchResponseBuilder {
+    /// Adds those messages of `entry` that the ascending `runs` hand out. Returns the sequence after the entry, or that
+    /// of its first message that does not fit.
+    fn add_record(&mut self, entry: &StoredDelivery, runs: &[HandedOut]) -> Outcome<u64> {
+        let all = entry.sequences();
+        let deliveries_of = |sequence: u64| {
+            let run = runs.get(runs.partition_point(|run| end_sequence_of(run) <= sequence));
+            run.filter(|run| run.first_sequence <= sequence).map(|run| run.deliveries)
+        };
+        let deliveries: Vec<_> = all.clone().map(deliveries_of).collect();
+        if deliveries.iter().all(Option::is_none) {
+            return Ok(all.end);
+        }
+        if entry.is_run()
+            && deliveries.iter().all(Option::is_some)
+            && self.chunk.bytes() + shown_bytes(&entry.bytes) <= self.bytes_max
+            && job_headers(entry)?.iter().all(Option::is_some)
+            && all.end <= self.end
+        {
+            self.chunk.push(&entry.bytes);
+            self.deliveries.extend(deliveries.into_iter().flatten());
+            return Ok(all.end);
+        }
+
+        let singles = entry.split(all.clone()).map_err(|error| undecodable_entry_failure(entry.sequence, &error))?;
+        for (single, deliveries) in singles.iter().zip(deliveries) {
+            if let Some(deliveries) = deliveries
+                && !self.add_single(single, deliveries)?
+            {
+                return Ok(single.sequence.0);
+            }
+        }
+        Ok(all.end)
+    }
+
     /// Adds a fetched entry to the response, or skips it if it is not a job. Returns false if the entry does not fit.
-    fn add_entry(&mut self, stored: &StoredDelivery, deliveries: u32) -> Outcome<bool> {
+    fn add_single(&mut self, stored: &StoredDelivery, deliveries: u32) -> Outcome<bool> {
         if !is_job(stored)? {
             self.ack_non_job(stored.sequence.0);
             return Ok(true);
         }
         let bytes = self.chunk.bytes() + shown_bytes(&stored.bytes);
-        self.is_full = !self.deliveries.is_empty() && bytes > self.bytes_max;
+        self.is_full = (!self.deliveries.is_empty() && bytes > self.bytes_max) || stored.sequence.0 >= self.end;
         if !self.is_full {
             self.chunk.push(&stored.bytes);
             self.deliveries.push(deliveries);
         }
         Ok(!self.is_full)
+    }
+
+    /// Gives fetched entries back to the consumer.
+    fn release(&mut self, Range { start, end }: Range<u64>) {
+        let release = build_settlement(start, (end - start) as u32, Became::Release);
+        self.own_settlements.push(Settlement { lease_id: self.lease_id, ..release });
     }
 
     /// Acknowledges an entry that is not a job, without delivering it: a roster change, a part of a file, or a search
@@ -697,17 +754,24 @@ impl FetchResponseBuilder {
     }
 }
 
-/// Returns true if a timeline entry is a job for consumers, and not a roster change, a part of a file or a search for a
-/// replier.
+/// Returns true if a single entry of a timeline is a job for consumers, and not a roster change, a part of a file or a search
+/// for a replier.
 pub(in crate::service) fn is_job(stored: &StoredDelivery) -> Outcome<bool> {
-    Ok(job_message(stored)?.is_some())
+    Ok(job_headers(stored)?.iter().all(Option::is_some))
 }
 
-/// Returns the message in a timeline entry if the entry is a job for consumers.
-pub(super) fn job_message(stored: &StoredDelivery) -> Outcome<Option<StoredMessage>> {
-    let entry = super::messages::decode(std::slice::from_ref(stored))?.pop().and_then(|Delivery { entry, .. }| entry);
-    Ok(match entry {
-        Some(delivery::Entry::Message(message)) if !is_search(&message.headers) => Some(message),
-        _ => None,
+/// Returns the headers at each sequence of an entry, or `None` where it has no job for consumers.
+pub(super) fn job_headers(stored: &StoredDelivery) -> Outcome<Vec<Option<Vec<Header>>>> {
+    let undecodable = |error| undecodable_entry_failure(stored.sequence, &error);
+    let of_job = |headers: Vec<Header>| (!is_search(&headers)).then_some(headers);
+    Ok(match Delivery::decode(stored.bytes.clone()).map_err(undecodable)?.entry {
+        Some(delivery::Entry::Message(message)) => vec![of_job(message.headers)],
+        Some(delivery::Entry::Run(run)) => SealedRun::decode(run.sealed)
+            .map_err(undecodable)?
+            .items
+            .into_iter()
+            .map(|item| of_job(item.headers))
+            .collect(),
+        _ => vec![None],
     })
 }

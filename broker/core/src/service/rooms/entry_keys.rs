@@ -1,15 +1,16 @@
 //! Reads the ordering keys of messages, for consumers that have a key header. The state machine cannot see headers, so
 //! the node that proposes a fetch reads them and includes their hashes in the command.
 
-use unibus_machine::StoredDelivery;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::EntryKeys;
 use unibus_proto::signed::sha256;
+use unibus_proto::v1::Header;
+use unibus_raft_store::Runs;
 use unibus_raft_store::env::Env;
 
-use super::consumers::job_message;
+use super::consumers::job_headers;
 use crate::service::permit::Permit;
 use crate::service::{Outcome, Service};
 
@@ -26,27 +27,30 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(permit.shard)?;
         let order = replica.view(|machine| machine.consumer_order(permit.room, user, name));
         let Some((header, first_sequence)) = order else { return Ok(None) };
-        let found = match self.read_timeline(permit.shard, permit.room, first_sequence, PAGE_BYTES_MAX, count_max).await
-        {
+        let read = self.read_records(permit.shard, permit.room, first_sequence, PAGE_BYTES_MAX, count_max, Runs::Whole);
+        let found = match read.await {
             Ok(found) => found,
             // Retention removed them since: the caller finds out, and asks again.
             Err(failure) if failure.code == ErrorCode::OutOfRange => Vec::new(),
             Err(failure) => return Err(failure),
         };
-        let hashes = found.iter().map(|stored| ordering_key_hash(stored, &header)).collect::<Outcome<_>>()?;
+        let mut hashes = Vec::with_capacity(found.len());
+        for stored in &found {
+            let jobs = job_headers(stored)?;
+            hashes
+                .extend(jobs.iter().map(|headers| ordering_key_hash(headers.as_deref().unwrap_or_default(), &header)));
+        }
         Ok(Some(EntryKeys { header, first_sequence, hashes }))
     }
 }
 
-/// Returns a hash of the value of `header` in an entry; 0 if the entry lacks that header or is not a job.
-fn ordering_key_hash(stored: &StoredDelivery, header: &str) -> Outcome<u64> {
-    let message = job_message(stored)?;
-    let headers = || message.iter().flat_map(|message| &message.headers);
+/// Returns a hash of the value of `header` among a job's headers; 0 if it is missing.
+fn ordering_key_hash(headers: &[Header], header: &str) -> u64 {
     // The gate, like HTTP/2, writes the names of headers in lower case.
-    let similar = || headers().find(|found| found.name.eq_ignore_ascii_case(header));
-    let value = headers().find(|found| found.name == header).or_else(similar);
-    Ok(value.map_or(0, |found| {
+    let similar = || headers.iter().find(|found| found.name.eq_ignore_ascii_case(header));
+    let value = headers.iter().find(|found| found.name == header).or_else(similar);
+    value.map_or(0, |found| {
         let hash = sha256(found.value.as_bytes());
         u64::from_le_bytes(*hash.first_chunk().expect("32 bytes")).max(1)
-    }))
+    })
 }

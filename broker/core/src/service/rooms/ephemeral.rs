@@ -7,6 +7,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::ChunkWriter;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::request::{Audience, DIRECT, REQUEST, addressee, audiences, is_marked, kind};
+use unibus_proto::run::split_records;
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
     Accepted, Delivery, FindReplierRequest, FindReplierResponse, OutgoingMessage, PublishOutcome, PublishRequest,
@@ -33,11 +34,13 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         let decision = self.decide_under_leases(caller, rights, found).await?;
         let permit = &decision.permit;
-        let refusals = self.check_ephemeral_messages(caller, permit, &request.messages).await?;
+        // Each message of a run has a route of its own.
+        let messages = split_records(request.messages)?;
+        let refusals = self.check_ephemeral_messages(caller, permit, &messages).await?;
         let (time_ms, tag) = (self.now_ms(), request.request);
         let mut writer = BurstWriter::new(permit.room);
         let mut outcomes = Vec::new();
-        for ((number, message), refusal) in (request.first_number..).zip(request.messages).zip(refusals) {
+        for ((number, message), refusal) in (request.first_number..).zip(messages).zip(refusals) {
             let route = match refusal.map_or_else(|| self.route_of(permit, &message), Err) {
                 Ok(route) => route,
                 Err(reject) => {
@@ -176,7 +179,7 @@ fn build_delivery(
         number,
         headers: message.headers,
         body: message.body,
-        original: None,
+        ..StoredMessage::default()
     };
     Delivery { sequence: 0, time_ms, entry: Some(delivery::Entry::Message(message)) }
 }

@@ -29,17 +29,18 @@ impl<E: Env> Service<E> {
         let sequence = request.sequence;
         let permit =
             self.linearizable_permit(caller, &RoomLookup::of(request.room.as_ref())?, Action::Moderate).await?;
-        self.check_erasable(&permit, sequence).await?;
+        let stored_ms = self.check_erasable(&permit, sequence).await?;
 
-        let erase = MessageErase { room_id: permit.room.to_bytes(), user: user.to_string(), sequence };
+        let erase = MessageErase { room_id: permit.room.to_bytes(), user: user.to_string(), sequence, stored_ms };
         self.shards().propose_and_see(permit.shard, Command::MessageErase(erase)).await?;
         tracing::info!(%user, room = permit.row.subject, sequence, "a message was erased");
         let number = self.shards().group(permit.shard)?.view(|machine| machine.wipes().asked);
         Ok(EraseMessageResponse { wipe: Some(Wipe { shard: permit.shard.0, number }) })
     }
 
-    /// Fails unless the entry at `sequence` is a message. An entry that is already deleted is accepted too.
-    async fn check_erasable(&self, permit: &Permit, sequence: u64) -> Outcome<()> {
+    /// Fails unless the entry at `sequence` is a message. An entry that is already deleted is accepted too. Returns the
+    /// log time at which it was stored, or 0 if that is no longer known.
+    async fn check_erasable(&self, permit: &Permit, sequence: u64) -> Outcome<u64> {
         let subject = &permit.row.subject;
         if sequence >= permit.row.next_sequence {
             let head = permit.row.next_sequence - 1;
@@ -48,7 +49,7 @@ impl<E: Env> Service<E> {
             )));
         }
         let stored = match self.read_timeline(permit.shard, permit.room, sequence, 1, 1).await {
-            Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(()),
+            Err(failure) if failure.code == ErrorCode::OutOfRange => return Ok(0),
             stored => stored?,
         };
         let found = match decode(&stored)?.pop().and_then(|delivery| delivery.entry) {
@@ -56,7 +57,7 @@ impl<E: Env> Service<E> {
             Some(Entry::Part(part)) if !part.body.is_empty() => {
                 "a part of a file; erase the message that names the file, which holds the key to its parts"
             }
-            _ => return Ok(()),
+            _ => return Ok(stored.first().map_or(0, |entry| entry.at_ms)),
         };
         Err(Failure::invalid(format!("sequence {sequence} of room {subject} is not a message, but {found}")))
     }

@@ -6,19 +6,20 @@ use std::collections::BTreeSet;
 use prost::Message;
 use unibus_machine::effective_role;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::feature::CLIENT_LEVEL;
+use unibus_proto::feature::{ENVELOPES_LEVEL, FEATURE_LEVEL};
 use unibus_proto::id::{DeviceId, GroupId, Handle};
 use unibus_proto::limits::{PAGE_DEFAULT, PAGE_MAX, WRAPS_PER_REQUEST_MAX};
 use unibus_proto::log::{WrapsAdd, proposal::Command};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{
     AddWrapsRequest, AddWrapsResponse, AudienceMember, DeviceName, GetAudienceRequest, GetAudienceResponse,
-    GetKeyringRequest, GetKeyringResponse, Keyring, ListKeyringsRequest, ListKeyringsResponse, PutKeyringRequest,
-    PutKeyringResponse, StoredKeyring, UserStatus, Wrap,
+    GetKeyringRequest, GetKeyringResponse, GetNamingKeyRequest, GetNamingKeyResponse, Keyring, ListKeyringsRequest,
+    ListKeyringsResponse, PutKeyringRequest, PutKeyringResponse, StoredKeyring, UserStatus, Wrap,
 };
 use unibus_raft_store::env::Env;
 use unibus_trust::verify_keyring;
 
+use super::older_clients::require_client_level;
 use super::require_actor_proof;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
@@ -126,6 +127,9 @@ impl<E: Env> Service<E> {
             )));
         }
         let permit = self.permit(caller, &RoomLookup::Id(keyring.room), Action::Publish).await?;
+        if keyring.terms.is_for_names {
+            self.require_envelopes_level()?;
+        }
         self.drop_wraps_for_unknown_devices(&permit, &mut request.wraps).await?;
         let stored = self.shards().propose_and_see(permit.shard, Command::KeyringPut(request)).await;
         stored.map_err(|failure| self.advise_if_no_admin(permit.shard, permit.room, failure))?;
@@ -208,6 +212,33 @@ impl<E: Env> Service<E> {
         if is_hidden { Ok(GetKeyringResponse::default()) } else { refuse_older_client(caller, found) }
     }
 
+    /// Returns the naming keyring of a room, with the caller's wraps. The read is linearizable.
+    pub async fn get_naming_key(&self, caller: &Caller, request: GetNamingKeyRequest) -> Outcome<GetNamingKeyResponse> {
+        let readers = self.wrap_recipient_ids(caller)?;
+        let wanted = RoomLookup::of(request.room.as_ref())?;
+        let permit = self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?;
+        let replica = self.shards().group(permit.shard)?;
+        let readable_ids_ms = replica.view(|machine| machine.readable_ids_ms(permit.room));
+        let is_member = self.decide_action(caller.user()?.0, &permit, Action::Read).is_ok();
+        let Some(id) = <[u8; 32]>::try_from(&permit.row.naming_keyring[..]).ok().filter(|_| is_member) else {
+            return Ok(GetNamingKeyResponse { readable_ids_ms, ..GetNamingKeyResponse::default() });
+        };
+
+        let keyring = replica.view(|machine| machine.keyring(permit.room, &id, &readers));
+        let given = replica.view(|machine| machine.state_keyring_readers(permit.room, &id)).unwrap_or_default();
+        let audience = self.state_audience(&permit)?;
+        let lacks_wraps = audience.iter().flat_map(|(_, devices)| devices).any(|device| !given.contains(device));
+        Ok(GetNamingKeyResponse { keyring, lacks_wraps, readable_ids_ms })
+    }
+
+    /// Fails while a node of the cluster would store an envelope's new fields in another way than the others.
+    pub(super) fn require_envelopes_level(&self) -> Outcome<()> {
+        if self.shards().served_level() < ENVELOPES_LEVEL {
+            return Err(Failure::new(ErrorCode::VersionSkew, "envelopes are not enabled yet; upgrade all nodes"));
+        }
+        Ok(())
+    }
+
     /// Lists a page of a room's keyrings, each with the copies of its secret that are encrypted for the caller (wraps).
     pub async fn list_keyrings(&self, caller: &Caller, request: ListKeyringsRequest) -> Outcome<ListKeyringsResponse> {
         let readers = self.wrap_recipient_ids(caller)?;
@@ -241,28 +272,12 @@ impl<E: Env> Service<E> {
     }
 }
 
-/// Returns `found`, unless its keyring is for runs and the caller's client cannot read them.
+/// Returns `found`, unless the caller's client cannot read the messages under its keyring.
 fn refuse_older_client(caller: &Caller, found: GetKeyringResponse) -> Outcome<GetKeyringResponse> {
     let signed = found.keyring.as_ref().and_then(|stored| stored.keyring.as_ref());
     let level = signed.and_then(|signed| signed.decode_unverified::<Keyring>().ok()).map_or(0, |it| it.client_level);
-    if level > caller.client_level() {
-        require_client_level(caller, CLIENT_LEVEL)?;
-    }
+    require_client_level(caller, level.min(FEATURE_LEVEL))?;
     Ok(found)
-}
-
-/// Fails with `VERSION_SKEW` if the caller's client is below the level that a room needs. Clients show the message,
-/// and neither retry the call nor wait for a key.
-pub(super) fn require_client_level(caller: &Caller, expected: u32) -> Outcome<()> {
-    let Caller::User { handle: user, device, client_level: found, .. } = caller else { return Ok(()) };
-    if *found >= expected {
-        return Ok(());
-    }
-    let message = format!(
-        "read an encrypted or signed room: device {device} of {user} has signed in with a client of level \
-         {found}, expected {expected}; upgrade this program's unibus SDK, or unibusctl, to the version of the nodes"
-    );
-    Err(Failure::new(ErrorCode::VersionSkew, message))
 }
 
 pub(super) fn parse_optional_id(what: &str, bytes: &[u8]) -> Outcome<Option<[u8; 32]>> {

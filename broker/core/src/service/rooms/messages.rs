@@ -18,9 +18,10 @@ use unibus_proto::v1::{
     publish_outcome,
 };
 use unibus_proto::validate::check_id;
-use unibus_raft_store::TimelineError;
 use unibus_raft_store::env::Env;
+use unibus_raft_store::{Runs, TimelineError};
 
+use super::older_clients::readable_end;
 use super::stream_rights::StreamRights;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
@@ -207,11 +208,13 @@ impl<E: Env> Service<E> {
                 None => self.linearizable_permit(caller, &wanted, Action::SeeAudience).await?,
             };
         check_sequence_in_range(&permit.row, from)?;
-        let stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count).await?;
+        let mut stored = self.read_timeline(permit.shard, permit.room, from, PAGE_BYTES_MAX, count).await?;
         // The entries may lie behind a removal that this node has applied since.
         let now = self
             .local_permit(user, &wanted, Action::SeeAudience)
             .ok_or_else(|| self.no_access_failure(user, &wanted))?;
+        let end = readable_end(caller, &now.row, from)?;
+        stored.retain(|entry| entry.sequence.0 < end);
         let mut deliveries = decode(&stored)?;
         if self.decide_action(user, &now, Action::Read).is_err() {
             deliveries.iter_mut().for_each(|delivery| hide_unless_published_by(user, delivery));
@@ -226,7 +229,8 @@ impl<E: Env> Service<E> {
     }
 
     /// Reads consecutive entries of a room, starting at the sequence `from`; the result is empty at the end of the
-    /// timeline. An expired message is returned without its content, even if it has already been deleted.
+    /// timeline. Each message is an entry of its own. An expired one is returned without its content, even if it has
+    /// already been deleted.
     pub(in crate::service) async fn read_timeline(
         &self,
         shard: GroupId,
@@ -235,18 +239,22 @@ impl<E: Env> Service<E> {
         bytes_max: usize,
         count_max: usize,
     ) -> Outcome<Vec<StoredDelivery>> {
+        self.read_records(shard, room, from, bytes_max, count_max, Runs::Split).await
+    }
+
+    /// Like [`read_timeline`](Self::read_timeline), with a choice of the form of runs.
+    pub(in crate::service) async fn read_records(
+        &self,
+        shard: GroupId,
+        room: RoomId,
+        from: u64,
+        bytes_max: usize,
+        count_max: usize,
+        runs: Runs,
+    ) -> Outcome<Vec<StoredDelivery>> {
         let replica = self.shards().group(shard)?;
-        match replica.read_timeline(room, Sequence(from), bytes_max, count_max).await {
-            Ok(mut deliveries) => {
-                let now_ms = self.shards().expiry_clock_ms(shard);
-                for stored in &mut deliveries {
-                    if (1..=now_ms).contains(&expires_ms(&stored.bytes)) {
-                        stored.bytes = expired(&stored.bytes)
-                            .map_err(|error| undecodable_entry_failure(stored.sequence, &error))?;
-                    }
-                }
-                Ok(deliveries)
-            }
+        match replica.read_timeline(room, Sequence(from), bytes_max, count_max, runs).await {
+            Ok(deliveries) => hide_expired(deliveries, self.shards().expiry_clock_ms(shard)),
             Err(TimelineError::OutOfRange { floor, head }) => {
                 let row = replica.view(|machine| machine.room(room)).ok_or_else(|| RoomLookup::Id(room).not_found())?;
                 if (lowest_readable_sequence(&row)..row.floor).contains(&from) {
@@ -266,6 +274,26 @@ impl<E: Env> Service<E> {
             }
         }
     }
+}
+
+/// Replaces the messages that have expired by `now_ms` by placeholders.
+fn hide_expired(entries: Vec<StoredDelivery>, now_ms: u64) -> Outcome<Vec<StoredDelivery>> {
+    let is_expired = |entry: &StoredDelivery| (1..=now_ms).contains(&expires_ms(&entry.bytes));
+    if !entries.iter().any(is_expired) {
+        return Ok(entries);
+    }
+    let mut shown = Vec::with_capacity(entries.len());
+    for entry in entries {
+        if !is_expired(&entry) {
+            shown.push(entry);
+            continue;
+        }
+        let undecodable = |error| undecodable_entry_failure(entry.sequence, &error);
+        for single in entry.split(entry.sequences()).map_err(undecodable)? {
+            shown.push(StoredDelivery { bytes: expired(&single.bytes).map_err(undecodable)?, ..single });
+        }
+    }
+    Ok(shown)
 }
 
 /// Blanks an entry except for its sequence, unless `guest` published it. Guests may read their own entries, which they
@@ -313,7 +341,7 @@ fn out_of_range_failure(subject: &str, from: u64, floor: u64, head: u64) -> Fail
     Failure::new(ErrorCode::OutOfRange, message).fact("floor", floor).fact("head", head)
 }
 
-fn undecodable_entry_failure(sequence: Sequence, error: &prost::DecodeError) -> Failure {
+pub(super) fn undecodable_entry_failure(sequence: Sequence, error: &prost::DecodeError) -> Failure {
     let message = format!(
         "the room's entry with sequence number {sequence} cannot be decoded on this node: {error}; read from \
              another node"

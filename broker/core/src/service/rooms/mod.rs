@@ -13,6 +13,7 @@ mod filter_changes;
 mod filters;
 mod keyrings;
 pub(super) mod messages;
+mod older_clients;
 mod pages;
 pub(super) mod quota;
 mod restores;
@@ -207,7 +208,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<ReadRosterResponse> {
         // An older client would take two events at sequence 0 for a lie. It verifies no roster of other rooms.
         if permit.row.spare_admin_at_creation && permit.row.policy.is_some_and(|policy| policy.encrypt || policy.sign) {
-            keyrings::require_client_level(caller, CLIENT_LEVEL + 1)?;
+            older_clients::require_client_level(caller, CLIENT_LEVEL + 1)?;
         }
         let (mut entries, mut bumps) = self.shards().group(permit.shard)?.view(|machine| {
             (machine.roster(permit.room, from_height, size + 1), machine.epoch_bumps(permit.room, from_epoch, size + 1))

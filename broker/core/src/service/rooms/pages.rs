@@ -11,6 +11,7 @@ use unibus_proto::v1::{Delivery, FetchRangeResponse, PageExtent, PageRequest, Po
 use unibus_raft_store::env::Env;
 
 use super::messages::decode;
+use super::older_clients::readable_end;
 use super::restores::{earlier_cut, time_in};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
@@ -131,7 +132,10 @@ impl<E: Env> Service<E> {
                 Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
                 Err(_) if scan.messages == 0 => {}
                 // A page that retention has overtaken ends there, so it never hides a gap.
-                _ => return Ok(self.build_page_response(&permit, scan)),
+                _ => {
+                    readable_end(caller, &permit.row, scan.start.max(scan.reached_sequence).saturating_sub(1))?;
+                    return Ok(self.build_page_response(&permit, scan));
+                }
             }
         }
         let message =

@@ -16,6 +16,7 @@ use unibus_proto::log::{PublishGroup, QuotaSet, proposal::Command};
 use unibus_proto::reason::Reason;
 use unibus_proto::reason::phrase::ROOM_FULL;
 use unibus_proto::row::RoomRow;
+use unibus_proto::run::continues_run;
 use unibus_proto::v1::publish_outcome::Outcome as Became;
 use unibus_proto::v1::{
     GetQuotasResponse, OutgoingMessage, PublishOutcome, Quotas, Reject, SetQuotaRequest, SetQuotaResponse,
@@ -72,11 +73,15 @@ impl RoomSpace {
     /// Returns how many messages of `group` fit into the room, including the one that takes it above a limit on its
     /// size. Duplicates, which `repeats` marks, take no space.
     fn count_fitting(mut self, group: &PublishGroup, repeats: &[bool]) -> usize {
-        let fits = |(at, message): &(usize, &OutgoingMessage)| {
-            let bytes = message.encoded_len() + group.user.len() + ENTRY_OVERHEAD_BYTES;
-            repeats.get(*at) == Some(&true) || self.take(message, bytes as u64)
+        // The messages of a run share the size of their record.
+        let sized = group.messages.chunk_by(continues_run).flat_map(|together| {
+            let bytes = (together[0].encoded_len() + group.user.len() + ENTRY_OVERHEAD_BYTES) / together.len();
+            together.iter().map(move |message| (message, bytes as u64))
+        });
+        let fits = |(at, (message, bytes)): &(usize, (&OutgoingMessage, u64))| {
+            repeats.get(*at) == Some(&true) || self.take(message, *bytes)
         };
-        group.messages.iter().enumerate().take_while(fits).count()
+        sized.enumerate().take_while(fits).count()
     }
 }
 

@@ -20,6 +20,7 @@ use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::mutants;
 
 use super::keyrings::parse_optional_id;
+use super::older_clients::require_all_readable;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
@@ -44,6 +45,11 @@ impl<E: Env> Service<E> {
         self.apply_rate_limit(user, std::slice::from_ref(&request)).await?;
         let shard = self.writable_shard(caller, &request.room_id).await?;
         let terms = request.content.as_ref().and_then(|content| content.terms.as_ref());
+        let has_hashes = request.id.as_ref().is_some_and(|id| !id.readable_hashes.is_empty());
+        if has_hashes || terms.is_some_and(|terms| terms.has_envelope || terms.naming_key != 0 || !terms.id.is_empty())
+        {
+            self.require_envelopes_level()?;
+        }
         let duration_ms = if request.keep_expiry { 0 } else { terms.map_or(0, duration_ms_of) };
         let lag_ms = self.shards().check_clocks_allow_duration(shard, duration_ms)?;
         if request.id.is_some() {
@@ -99,6 +105,7 @@ impl<E: Env> Service<E> {
         let kind = validate_state_kind(request.kind())?;
         kind.check_name(&request.name).map_err(Failure::invalid)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
+        require_readable_kind(caller, &permit, kind)?;
         let read = || self.read_state(caller, &permit, |machine| machine.state_entry(permit.room, kind, &request.name));
 
         let mut answer = read()?;
@@ -121,6 +128,7 @@ impl<E: Env> Service<E> {
         let kind = validate_state_kind(request.kind())?;
         validate_name_prefix(&request.prefix)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
+        require_readable_kind(caller, &permit, kind)?;
         let deadlines = self.shards().group(permit.shard)?.view(|machine| machine.state_deadlines());
         if deadlines.log_ms.is_some_and(|due_ms| due_ms <= self.shards().log_time_now(permit.shard)) {
             self.shards().tick_state(permit.shard).await?;
@@ -165,6 +173,7 @@ impl<E: Env> Service<E> {
         // These bytes keep the call's receive buffer of 8 KiB alive.
         drop(request.room_id);
         let permit = self.permit(caller, &RoomLookup::Id(room), Action::Read).await?;
+        require_readable_kind(caller, &permit, kind)?;
         let read = |after| {
             self.read_state(caller, &permit, |machine| machine.state_changes(permit.room, kind, &request.prefix, after))
         };
@@ -231,29 +240,28 @@ impl<E: Env> Service<E> {
         if self.shards().group(permit.shard)?.view(|machine| !machine.invitees(permit.room).is_empty()) {
             self.shards().barrier(GroupId::META).await?;
         }
-        let invitees = self.open_room_invitations(&permit)?;
-        let Permit { room, shard, row, .. } = permit;
+        let Permit { room, shard, ref row, .. } = permit;
         let replica = self.shards().group(shard)?;
         let mut keyrings = Vec::new();
         let mut audience = None;
         let shares_history =
-            row.policy.is_some_and(|policy| policy.share_history) || unibus_trust::shares_waiting_jobs(&row);
+            row.policy.is_some_and(|policy| policy.share_history) || unibus_trust::shares_waiting_jobs(row);
 
-        while keyrings.is_empty() && replica.view(|machine| machine.has_state(room)) {
-            let ids = replica.view(|machine| machine.keyring_ids(room, after, PAGE_DEFAULT as usize));
+        let has_state = replica.view(|machine| machine.has_state(room));
+        let naming_keyring = <[u8; 32]>::try_from(&row.naming_keyring[..]).ok();
+        while keyrings.is_empty() {
+            let ids = match has_state {
+                true => replica.view(|machine| machine.keyring_ids(room, after, PAGE_DEFAULT as usize)),
+                false => Vec::from_iter(naming_keyring.filter(|id| Some(*id) > after)),
+            };
             let Some(last) = ids.last() else { break };
             after = Some(*last);
             for id in &ids {
                 let Some(given) = replica.view(|machine| machine.state_keyring_readers(room, id)) else { continue };
-                let audience = audience.get_or_insert_with(|| {
-                    let members = replica.view(|machine| machine.members(room, None, ROOM_MEMBERS_MAX as usize));
-                    members
-                        .iter()
-                        .filter(|(_, member)| unibus_machine::effective_role(member).is_some())
-                        .filter_map(|(user, member)| Some((member.since_sequence, self.local_wrap_recipients(user)?)))
-                        .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
-                        .collect::<Vec<_>>()
-                });
+                let audience = match &mut audience {
+                    Some(audience) => audience,
+                    None => audience.insert(self.state_audience(&permit)?),
+                };
                 // A keyring that only opens earlier messages is history, which the room may not share.
                 let end = replica.view(|machine| machine.state_keyring_end(room, id)).filter(|_| !shares_history);
                 let entitled = audience.iter().filter(|(since, _)| end.is_none_or(|end| *since < end));
@@ -271,6 +279,20 @@ impl<E: Env> Service<E> {
         Ok(FindMissingWrapsResponse { keyrings })
     }
 
+    /// Lists the members and the open invitations of a room, each with the sequence since which it belongs there, and with
+    /// the devices that need the keyrings of the room's state.
+    pub(super) fn state_audience(&self, permit: &Permit) -> Outcome<Vec<(u64, Vec<DeviceId>)>> {
+        let replica = self.shards().group(permit.shard)?;
+        let members = replica.view(|machine| machine.members(permit.room, None, ROOM_MEMBERS_MAX as usize));
+        let invitees = self.open_room_invitations(permit)?;
+        Ok(members
+            .iter()
+            .filter(|(_, member)| unibus_machine::effective_role(member).is_some())
+            .filter_map(|(user, member)| Some((member.since_sequence, self.local_wrap_recipients(user)?)))
+            .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
+            .collect())
+    }
+
     /// Returns the device ids for which a keyring's secret must be encrypted so that `user` can read: those of the
     /// unexpired devices, or the placeholder id of the user key if there is no device list. Returns `None` for an
     /// unknown or revoked user.
@@ -285,6 +307,11 @@ impl<E: Env> Service<E> {
         let ids = live.filter_map(|bundle| DeviceId::from_bytes(&bundle.device_id).ok());
         Some(ids.filter(|device| !self.has_device_ended(user, *device)).collect())
     }
+}
+
+/// Refuses the schedules of a room with envelopes to a client that would take them for forgeries.
+fn require_readable_kind(caller: &Caller, permit: &Permit, kind: StateKind) -> Outcome<()> {
+    if kind == StateKind::Schedule { require_all_readable(caller, &permit.row) } else { Ok(()) }
 }
 
 fn validate_state_kind(kind: StateKind) -> Outcome<StateKind> {

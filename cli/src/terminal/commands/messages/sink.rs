@@ -420,6 +420,8 @@ mod tests {
             headers: vec![Header { name: "a".into(), value: "b".into() }],
             body: body.to_vec().into(),
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         })
     }

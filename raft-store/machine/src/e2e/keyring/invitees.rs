@@ -12,12 +12,14 @@ use unibus_proto::log::InviteeSet;
 use unibus_proto::row::{KeyringRow, MemberRow, RoomRow};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::{Reject, RoomInvitation, RoomInvitationProof};
-use unibus_trust::{has_author_lapsed, open_invitation, shares_waiting_jobs, uses_keyrings, verify_open_invitation};
+use unibus_trust::{
+    has_author_lapsed, open_invitation, shares_waiting_jobs, uses_keyrings, uses_naming_key, verify_open_invitation,
+};
 
 use crate::apply::Machine;
 use crate::deletion::wipe;
 use crate::key::{self, Key, ordinal};
-use crate::level::{ENDED_INVITATIONS_LEVEL, INVITEES_LEVEL, REOPENED_JOBS_LEVEL};
+use crate::level::{ENDED_INVITATIONS_LEVEL, ENVELOPES_LEVEL, INVITEES_LEVEL, REOPENED_JOBS_LEVEL};
 use crate::room::roster::StoredRoom;
 use crate::room::{closing, epoch};
 use crate::rows::{self, Rows};
@@ -36,7 +38,8 @@ pub(crate) fn set_invitee(step: &mut Step<'_>, set: InviteeSet) -> Result<Comman
     let user: Handle = parse(&set.user)?;
     let room: RoomRow = rows::get(step.rows, &Key::Room(id)).ok_or_else(|| room_not_found(id))?;
     let place = Key::Invitee(id, user.as_str());
-    let proof = set.invitation.filter(|_| uses_keyrings(&room));
+    let has_naming_key = step.group.feature_level >= ENVELOPES_LEVEL && uses_naming_key(&room);
+    let proof = set.invitation.filter(|_| uses_keyrings(&room) || has_naming_key);
     let recorded: Option<RoomInvitationProof> = rows::get(step.rows, &place);
     let recorded_hash = recorded.as_ref().and_then(|it| it.invitation.as_ref()).map(|signed| signed.payload_hash());
     let is_outdated = deletes_wraps(step)
@@ -64,7 +67,7 @@ pub(crate) fn set_invitee(step: &mut Step<'_>, set: InviteeSet) -> Result<Comman
     {
         delete_wraps(step, id, ended, |_, _| false);
         // Keyrings that were collected meanwhile have left their wraps on disk too.
-        wipe::schedule_wipe_for_wraps(step);
+        wipe::schedule_wipe_for_rows(step);
     }
     // Writers have given up a member's invitation with the event that added the member.
     if !is_closed && !rows::exists(step.rows, &Key::Member(id, user.as_str())) {
@@ -154,7 +157,7 @@ pub(crate) fn settle_joined_invitee(
         rows::delete(step.rows, &place);
     }
     if deleted > 0 || kept == 0 {
-        wipe::schedule_wipe_for_wraps(step);
+        wipe::schedule_wipe_for_rows(step);
     }
 }
 

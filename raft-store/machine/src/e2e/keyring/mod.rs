@@ -23,7 +23,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::state::SCHEDULE_KEYRING_MARK;
 use unibus_proto::v1::{ActorProof, Keyring, KeyringTerms, PutKeyringRequest, Reject, Wrap};
 use unibus_trust::room_closed_error;
-use unibus_trust::{VerifiedKeyring, mutants, shares_waiting_jobs, uses_keyrings, verify_keyring};
+use unibus_trust::{VerifiedKeyring, mutants, shares_waiting_jobs, uses_keyrings, uses_naming_key, verify_keyring};
 
 pub(crate) use check::check_invariants;
 pub(crate) use collect::{delete_keyring_if_unused, delete_ticket_if_unused};
@@ -32,10 +32,10 @@ pub(crate) use uses::KeyringUseCache;
 use crate::consumer;
 use crate::e2e::keys;
 use crate::key::Key;
-use crate::level::{KEYRING_QUOTAS_LEVEL, REOPENED_JOBS_LEVEL, STATE_LEVEL};
+use crate::level::{ENVELOPES_LEVEL, KEYRING_QUOTAS_LEVEL, REOPENED_JOBS_LEVEL, STATE_LEVEL};
 use crate::room::access::{self, RoomAccess};
 use crate::room::bar;
-use crate::room::closing;
+use crate::room::{closing, envelopes};
 use crate::rows::{self, Rows};
 use crate::step::{CommandReply, Step, done};
 
@@ -58,7 +58,8 @@ fn decode_keyring_terms(row: &KeyringRow) -> KeyringTerms {
 /// recovery or restore. `terms` are the keyring's signed conditions.
 fn is_for_current_readers(terms: &KeyringTerms, group: &GroupRow, room: &RoomRow) -> bool {
     let has_roster = terms.roster_hash == room.roster_hash || mutants::is(mutants::OLD_KEYRING_ACCEPTED);
-    uses_keyrings(room) && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
+    let takes_keyring = if holds_naming_key(group, terms) { uses_naming_key(room) } else { uses_keyrings(room) };
+    takes_keyring && has_roster && terms.epoch == room.epoch && terms.recovered_ms == group.recovered_ms
 }
 
 /// Returns whether a keyring is meant for encrypting keys, locks and schedules. Always false below [`STATE_LEVEL`],
@@ -67,11 +68,20 @@ fn encrypts_room_state(group: &GroupRow, terms: &KeyringTerms) -> bool {
     terms.is_for_state && group.feature_level >= STATE_LEVEL
 }
 
+/// Returns whether a keyring is a naming keyring. Replicas ignore that flag below [`ENVELOPES_LEVEL`].
+fn holds_naming_key(group: &GroupRow, terms: &KeyringTerms) -> bool {
+    terms.is_for_state && terms.is_for_names && group.feature_level >= ENVELOPES_LEVEL
+}
+
 pub(crate) fn put_keyring(step: &mut Step<'_>, put: PutKeyringRequest) -> Result<CommandReply, Reject> {
     let signed = put.keyring.unwrap_or_default();
     let actor = put.actor.unwrap_or_default();
     let keyring = verify_keyring(step.cluster, &signed, &actor)?;
-    authorize_keyring_writer(step, &keyring, &actor)?;
+    let room = authorize_keyring_writer(step, &keyring, &actor)?;
+    let is_naming = holds_naming_key(&step.group, &keyring.terms);
+    if is_naming {
+        envelopes::check_naming_keyring(step, &room, &keyring.id, &put.replaces)?;
+    }
     let wraps = parse_wraps(put.wraps)?;
     require(wraps.iter().all(|wrap| wrap.keyring == keyring.id), || invalid("wraps: one is of another keyring"))?;
 
@@ -98,13 +108,17 @@ pub(crate) fn put_keyring(step: &mut Step<'_>, put: PutKeyringRequest) -> Result
     rows::put(step.rows, &place, &row);
     rows::put(step.rows, &writer_place, &writer);
     store_wraps(step, keyring.room, keyring.device.id, wraps);
+    if is_naming && !put.has_more {
+        envelopes::set_naming_keyring(step, (keyring.room, room), &keyring.id);
+    }
     Ok(done())
 }
 
 /// Checks that the writer may publish with this user key, and that the keyring is made for the current readers.
-fn authorize_keyring_writer(step: &Step<'_>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<(), Reject> {
+/// Returns the keyring's room.
+fn authorize_keyring_writer(step: &Step<'_>, keyring: &VerifiedKeyring, actor: &ActorProof) -> Result<RoomRow, Reject> {
     let VerifiedKeyring { user, terms, .. } = keyring;
-    let (room, access) = authorize_room(step.rows, keyring.room, user, true)?;
+    let (room, access) = authorize_room(step.rows, keyring.room, user, !holds_naming_key(&step.group, terms))?;
     let subject = &room.subject;
     require(access.publish, || {
         let message = format!("{user} is a reader of room {subject} and may not publish; ask an admin of the room");
@@ -112,7 +126,8 @@ fn authorize_keyring_writer(step: &Step<'_>, keyring: &VerifiedKeyring, actor: &
     })?;
     // The room has no key of a guest. Readers compare the key in the proof with the one that they know.
     let has_key = |member: MemberRow| member.key_fingerprint == sha256(&actor.user_key)[..];
-    require(access.member.map_or(takes_guests(&room), has_key), || {
+    let admits_guest = takes_guests(&room) && !holds_naming_key(&step.group, terms);
+    require(access.member.map_or(admits_guest, has_key), || {
         let message = format!(
             "store a keyring: room {subject} has recorded another user key for {user}; ask an admin of the room to \
              remove {user} and add {user} again"
@@ -125,7 +140,8 @@ fn authorize_keyring_writer(step: &Step<'_>, keyring: &VerifiedKeyring, actor: &
              made; read the audience again, and make a new keyring"
         );
         reject(ErrorCode::EpochStale, message)
-    })
+    })?;
+    Ok(room)
 }
 
 /// Reads a room and the user's rights in it. Fails if the room was removed, or if the user may not read it. With

@@ -121,6 +121,29 @@ impl Chunk {
         })
     }
 
+    /// Forgets how to compare the content of the id whose message has `sequence`. Returns whether there was one.
+    pub(super) fn forget_content(&mut self, sequence: u64) -> bool {
+        let is_of_message = |record: &MessageIdRow| {
+            let mut runs = record.batch.iter().flat_map(|batch| &batch.runs);
+            record.sequence == sequence
+                || runs.any(|run| (run.first_sequence..run.first_sequence + u64::from(run.count)).contains(&sequence))
+        };
+        let mut has_changed = false;
+        for index in 0..self.len() {
+            let record = self.record(index);
+            if is_of_message(&record) && (record.digest.is_some() || record.content.is_some()) {
+                let template_index = self.find_or_add_template(&MessageIdRow { digest: None, content: None, ..record });
+                let row = &mut self.row;
+                set_cell(&mut row.template_indexes, index, template_index as u32);
+                [&mut row.checksums, &mut row.key_tags, &mut row.digests]
+                    .into_iter()
+                    .for_each(|column| set_cell(column, index, 0));
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
     /// Replaces the progress of the batch whose id is at `index`.
     pub(super) fn set_batch(&mut self, index: usize, batch: Option<BatchProgress>) {
         let template_index = cell(&self.row.template_indexes, index);
@@ -131,6 +154,13 @@ impl Chunk {
 /// Reads from a column, which lacks its trailing zeros.
 fn cell<T: Copy + Default>(column: &[T], index: usize) -> T {
     column.get(index).copied().unwrap_or_default()
+}
+
+fn set_cell(column: &mut Vec<u32>, index: usize, value: u32) {
+    match column.get_mut(index) {
+        Some(cell) => *cell = value,
+        None => append_cell(column, index, value),
+    }
 }
 
 fn append_cell<T: Copy + Default + PartialEq>(column: &mut Vec<T>, index: usize, value: T) {

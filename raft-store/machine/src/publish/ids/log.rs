@@ -17,6 +17,8 @@ use crate::step::Step;
 const CHUNKS_PER_WINDOW_MIN: u64 = 64;
 /// Number of ordinary rows that a chunk or a page of the index counts as in the budget of a tick.
 const TICK_ROWS_PER_PAGE: usize = 4;
+/// Number of chunks in which the id of an erased message is sought. The id of a batch lies before its later messages.
+const CHUNKS_PER_ERASURE_MAX: u64 = 128;
 
 pub(super) fn read_chunk(rows: &dyn Rows, room: RoomId, number: u64) -> Chunk {
     Chunk::from_row(rows::get(rows, &Key::IdChunk(room, number)).expect("a listed chunk exists"))
@@ -166,6 +168,29 @@ fn schedule_check(step: &mut Step<'_>, room: RoomId, log: &mut IdLogRow, due_ms:
     }
     log.due_ms = due_ms.max(1);
     step.rows.put(Key::IdLogDue(log.due_ms, room).encode(), Default::default());
+}
+
+/// Removes the checksum and the digest that came with the id of an erased message, because they would confirm a guess of its
+/// content. The message was stored at the log time `stored_ms`. Returns whether there were any.
+pub(crate) fn forget_content(rows: &mut dyn Rows, room: RoomId, sequence: u64, stored_ms: u64) -> bool {
+    let IdLogRow { first_chunk, end_chunk, .. } = IdLog::open(rows, room).row;
+    let mut begun = first_chunk;
+    let mut end = end_chunk;
+    while begun < end {
+        let middle = begun.midpoint(end);
+        if read_chunk(rows, room, middle).first_ms() <= stored_ms { begun = middle + 1 } else { end = middle }
+    }
+
+    let mut has_changed = false;
+    let from = end.saturating_sub(CHUNKS_PER_ERASURE_MAX).max(first_chunk);
+    for number in from..end_chunk.min(from + CHUNKS_PER_ERASURE_MAX) {
+        let mut chunk = read_chunk(rows, room, number);
+        if chunk.forget_content(sequence) {
+            rows::put(rows, &Key::IdChunk(room, number), &chunk.into_row());
+            has_changed = true;
+        }
+    }
+    has_changed
 }
 
 /// Makes the next tick check the room for expired ids.

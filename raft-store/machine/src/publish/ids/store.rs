@@ -77,6 +77,11 @@ impl IdStore {
         self.log.count() + self.own_rows
     }
 
+    /// Returns whether the room remembers no id.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count() == 0
+    }
+
     /// Returns whether the format can hold `ids` more ids, whatever the room's limit.
     pub(super) fn has_space_for(&self, ids: usize) -> bool {
         self.log.has_space_for(ids)

@@ -3,10 +3,13 @@
 
 use std::sync::Arc;
 
+use prost::Message as _;
 use unibus_machine::is_ephemeral;
+use unibus_proto::feature::ENVELOPES_LEVEL;
 use unibus_proto::id::{GroupId, RoomId};
 use unibus_proto::request::Selector;
-use unibus_proto::v1::{DeliveryBatch, SubscribeResponse, start_from::From, subscribe_response};
+use unibus_proto::v1::delivery::Entry;
+use unibus_proto::v1::{Delivery, DeliveryBatch, SealedBody, SubscribeResponse, start_from::From, subscribe_response};
 use unibus_raft_store::env::Env;
 use unibus_raft_store::mutants;
 
@@ -16,6 +19,7 @@ use crate::delivery::ephemeral::Listening;
 use crate::delivery::ephemeral::listeners::Listener;
 use crate::delivery::fanout::{Burst, CHUNK_BYTES, Item, Unwritten};
 use crate::service::permit::Permit;
+use crate::service::rooms::older_clients::{lacks_envelopes, require_client_level};
 use crate::service::{Failure, Outcome};
 
 impl<E: Env> Subscription<E> {
@@ -71,18 +75,38 @@ impl<E: Env> Subscription<E> {
     pub(super) fn deliver_bursts(&mut self, first: Burst) -> Outcome<()> {
         let room = first.room;
         let Some((shard, subject)) = self.check_ephemeral_access(room)? else { return Ok(()) };
+        self.refuse_envelopes_to_older_client(shard, &first)?;
         let mut messages = first.count;
         self.queue_burst(first, &subject);
         let is_same_room = |item: &Item| matches!(item, Item::Ephemeral(burst) if burst.room == room);
         while self.pending_items.front().is_some_and(is_same_room)
             && let Some(Item::Ephemeral(burst)) = self.pending_items.pop_front()
         {
+            self.refuse_envelopes_to_older_client(shard, &burst)?;
             messages += burst.count;
             self.queue_burst(burst, &subject);
         }
         self.service.counters().ephemeral_delivered(messages.into());
         self.advise_after(messages, shard);
         Ok(())
+    }
+
+    /// Fails if `burst` has a message whose format the subscriber does not know. An ephemeral room has no record of that.
+    fn refuse_envelopes_to_older_client(&self, shard: GroupId, burst: &Burst) -> Outcome<()> {
+        if !lacks_envelopes(&self.caller) {
+            return Ok(());
+        }
+        let room = self.service.shards().group(shard)?.view(|machine| machine.room(burst.room));
+        let mut batch = DeliveryBatch::default();
+        if room.and_then(|room| room.policy).is_some_and(|policy| policy.encrypt) {
+            batch.push(burst.bytes.clone());
+        }
+        let has_envelope = |delivery: Delivery| match delivery.entry {
+            Some(Entry::Message(message)) => SealedBody::decode(message.body).is_ok_and(|sealed| sealed.has_envelope),
+            _ => false,
+        };
+        let is_newer = batch.deliveries().unwrap_or_default().into_iter().any(has_envelope);
+        if is_newer { require_client_level(&self.caller, ENVELOPES_LEVEL) } else { Ok(()) }
     }
 
     /// Returns the shard and the subject of an ephemeral room if the user may still read it. Fails unless this node is up

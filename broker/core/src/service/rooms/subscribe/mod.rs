@@ -26,6 +26,7 @@ use unibus_proto::v1::{
     Heartbeat, Opening, StartFrom, SubscribeRequest, SubscribeResponse, SubscriptionOrigin, start_from::From,
     subscribe_response,
 };
+use unibus_raft_store::Runs;
 use unibus_raft_store::env::{Env, InstantOf, now};
 
 use crate::delivery::ephemeral::Listening;
@@ -54,6 +55,8 @@ pub struct Subscription<E: Env> {
     origin: Origin,
     /// True if the subscriber accepts a gap in a room after a notice.
     accepts_interruptions: bool,
+    /// The form in which the subscriber takes runs.
+    runs: Runs,
     until_end: bool,
     /// Maximum number of entries to deliver per room. Only a subscription that stops at the end can have this limit.
     entries_max: Option<u64>,
@@ -172,6 +175,7 @@ impl<E: Env> Service<E> {
             start,
             origin,
             accepts_interruptions: request.accepts_interruptions,
+            runs: if request.takes_runs { Runs::Whole } else { Runs::Split },
             until_end: request.until_end,
             entries_max,
             selector,

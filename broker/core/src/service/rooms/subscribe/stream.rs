@@ -9,6 +9,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::start_from::From;
 use unibus_proto::v1::{CaughtUp, DeliveryBatch, Heartbeat, RoomPosition, SubscribeResponse, subscribe_response};
+use unibus_raft_store::Runs;
 use unibus_raft_store::env::{Env, Instant, now, sleep, timeout};
 use unibus_raft_store::mutants;
 
@@ -16,6 +17,7 @@ use super::membership::next_run;
 use super::{DeliveryMode, FollowedRoom, Subscription};
 use crate::delivery::fanout::{CHUNK_BYTES, Entries, Item, Joiner};
 use crate::service::permit::{Permit, RoomLookup};
+use crate::service::rooms::older_clients::{lacks_envelopes, readable_end};
 use crate::service::{Failure, Outcome};
 
 /// Interval at which the rights and rooms of a subscription are checked.
@@ -162,7 +164,15 @@ impl<E: Env> Subscription<E> {
         // The segments show a message whose time to live is over without its content.
         let is_expired =
             entries.expires_ms > 0 && entries.expires_ms <= self.service.shards().expiry_clock_ms(followed.shard);
-        let is_gap = entries.first > followed.next || is_expired;
+        // Only a read from the segments splits runs within a limit on bytes, and stops an older client in time.
+        let has_envelopes = || {
+            let replica = self.service.shards().group(followed.shard).ok();
+            let room = replica.and_then(|replica| replica.view(|machine| machine.room(entries.room)));
+            room.is_some_and(|room| room.envelopes_from.is_some_and(|first| first < entries.end()))
+        };
+        let needs_other_form =
+            (entries.has_runs && self.runs == Runs::Split) || (lacks_envelopes(&self.caller) && has_envelopes());
+        let is_gap = entries.first > followed.next || is_expired || (needs_other_form && entries.end() > followed.next);
         match followed.mode {
             // The segments have the missing entries. A joining room reads them next anyway.
             DeliveryMode::Live if is_gap => self.switch_to_segment_reads(entries.room),
@@ -223,7 +233,7 @@ impl<E: Env> Subscription<E> {
         let FollowedRoom { shard, next, may_skip_deleted, .. } = *followed;
         let count =
             self.entries_max.map_or(HISTORY_READ_ENTRIES_MAX, |limit| HISTORY_READ_ENTRIES_MAX.min(limit as usize));
-        let read = match self.service.read_timeline(shard, room, next, CHUNK_BYTES, count).await {
+        let read = match self.service.read_records(shard, room, next, CHUNK_BYTES, count, self.runs).await {
             Err(failure) if failure.code != ErrorCode::OutOfRange => return Err(failure),
             read => read,
         };
@@ -248,9 +258,11 @@ impl<E: Env> Subscription<E> {
             return Ok(());
         }
         let mut entries = read?;
-        entries.retain(|entry| entry.sequence.0 < run.end);
+        let end =
+            if entries.is_empty() { run.end } else { run.end.min(readable_end(&self.caller, &permit.row, next)?) };
+        entries.retain(|entry| entry.sequence.0 < end);
 
-        let is_certain = entries.last().is_none_or(|last| last.sequence.0 < permit.row.next_sequence);
+        let is_certain = entries.last().is_none_or(|last| last.sequences().end <= permit.row.next_sequence);
         if !is_certain || (entries.is_empty() && next < self.known_end(room)) {
             sleep::<E>(REREAD_PAUSE).await;
             self.rooms_behind.push_back(room);

@@ -213,7 +213,7 @@ impl Run<'_> {
                 self.publish_batch().await?;
                 // The time that the copy has taken is not deducted, so that no part expires before its message is stored.
                 let ttl = remaining_ttl(expires_ms, saved.now_ms);
-                let part = ImportedEntry { original_sequence: sequence, content: part.body, ttl, upload };
+                let part = ImportedEntry { original_sequence: sequence, content: part.body, id: None, ttl, upload };
                 let answer = self.importer.enqueue_part(part).await?;
                 self.pending_acks.push_back(PendingAck { original_sequence: sequence, is_part: true, answer });
                 self.wait_for_acks(PENDING_ACKS_MAX).await?;
@@ -250,6 +250,7 @@ impl Run<'_> {
                 original_sequence,
                 ttl: remaining_ttl(expires_ms, now_ms),
                 upload: self.copier.survey.files.upload_of(original_sequence),
+                id: message.id.clone(),
                 content: self.rewrite(message),
             });
         }

@@ -192,6 +192,8 @@ impl SavedRoom {
             headers: message.headers,
             body: message.body,
             loaded_file: None,
+            id: Some(message.id).filter(|id| !id.is_empty()),
+            seal: Default::default(),
             restores_sender: message.original.is_some_and(|original| original.restores_sender),
         })
     }
