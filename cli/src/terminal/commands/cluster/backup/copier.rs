@@ -218,7 +218,7 @@ impl Run<'_> {
                 self.pending_acks.push_back(PendingAck { original_sequence: sequence, is_part: true, answer });
                 self.wait_for_acks(PENDING_ACKS_MAX).await?;
             }
-            Entry::Roster(_) => {}
+            Entry::Roster(_) | Entry::Run(_) => {}
         }
         Ok(())
     }
