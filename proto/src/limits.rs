@@ -15,6 +15,8 @@ pub const RUN_BYTES_MAX: usize = 256 << 10;
 pub const RUN_HEAD_BYTES_MAX: usize = 2 << 10;
 /// Number of characters of a failure's reason that are kept.
 pub const REASON_CHARS_MAX: usize = 200;
+/// Maximum length of an encrypted reason, in characters. It holds [`REASON_CHARS_MAX`] characters of four bytes each.
+pub const SEALED_REASON_CHARS_MAX: usize = 1_200;
 /// Size of each part of an uploaded file before encryption; the last part may be shorter.
 pub const FILE_PART_BYTES: usize = 256 << 10;
 /// Time after the last part or renewal of an unfinished upload at which the nodes delete its parts.

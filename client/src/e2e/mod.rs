@@ -40,7 +40,7 @@ pub use letters::history::GivenHistory;
 pub(crate) use letters::publishing::SendWindow;
 pub use messages::Opened;
 pub(crate) use messages::outbound::{SEAL_ATTEMPTS_MAX, STATED_PLACE_AGE_MAX, members_changed_error};
-pub(crate) use messages::reason::ReasonKey;
+pub(crate) use messages::reason::{ReasonKey, UNREADABLE_REASON};
 pub(crate) use messages::run;
 pub(crate) use messages::seen::SessionPlace;
 pub use opener::Opener;

@@ -163,8 +163,7 @@ impl Error {
     }
 }
 
-/// The failure of a service's handler, with a reason that is meant for the requester. Of any other error of a handler,
-/// the requester learns only the type.
+/// The failure of a service's handler, as its requester learns of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServiceError {

@@ -1,6 +1,5 @@
 //! Services: repliers that work on several requests at a time. The protocol is described in [`super::protocol`].
 
-use std::any::{Any, type_name};
 use std::fmt::Display;
 use std::future::pending;
 use std::pin::pin;
@@ -9,7 +8,6 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
-use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
 use unibus_proto::id::{RequestId, RoomId};
 use unibus_proto::request::{INVITE, OFFSET, PART, REPLY, Selector, addressee, is_marked};
@@ -21,8 +19,8 @@ use super::protocol::{failure_reply, ignore_transient};
 use crate::bus::{Unibus, catch_panics, parse_room_id, parse_subject};
 use crate::headers::FAILED;
 use crate::transport::platform::{SharedPlatform, timeout};
-use crate::transport::{trace, warnings};
-use crate::{Ack, BoxError, Error, ErrorCode, Message, Received, RoomPublisher, ServiceError};
+use crate::transport::trace;
+use crate::{Ack, Error, ErrorCode, Message, Received, RoomPublisher};
 
 /// Default time limit of a handler. It is far longer than requesters wait, yet a hung handler frees its place.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -162,8 +160,7 @@ impl Service {
     /// used.
     ///
     /// If a handler fails, panics, times out or returns an answer that is too large, the request fails with
-    /// `SERVICE_FAILED`, and the service continues. The text of an error may quote data that the requester must not see,
-    /// so it is only logged, and the requester gets the name of its type. To give a reason, return a [`ServiceError`].
+    /// `SERVICE_FAILED`, and the service continues. The requester gets the text of the handler's error.
     ///
     /// Not cancel safe: dropping the future cancels the running handlers, whose requesters get `OUTCOME_UNKNOWN`. Use
     /// [`run_until`](Self::run_until) to shut down.
@@ -225,7 +222,7 @@ impl Service {
             // Headers that were copied from a failed reply must not turn the answer into a failure.
             let answer = |result: Result<A, E>| match result {
                 Ok(answer) => answer.into().without(&[FAILED]),
-                Err(error) => failure_reply(reason_for_requester(&error)),
+                Err(error) => failure_reply(error.to_string()),
             };
             let traceparent = message.traceparent().map(Arc::from);
             let request = Request { message, id, sender: sender.clone() };
@@ -237,17 +234,6 @@ impl Service {
                 .start(id, async move { timeout(&platform, limit, work).await.unwrap_or_else(timed_out) }.boxed());
         }
     }
-}
-
-/// Returns what a requester learns about a handler's error: the reason of a [`ServiceError`], or else the error's type.
-fn reason_for_requester<E: Display + 'static>(error: &E) -> String {
-    let any: &dyn Any = error;
-    let boxed = || any.downcast_ref::<BoxError>()?.downcast_ref();
-    if let Some(ServiceError { reason }) = any.downcast_ref().or_else(boxed) {
-        return reason.clone();
-    }
-    warnings::log(&WarningCode::HandlerFailed.with(format!("a request has failed: {error}")));
-    type_name::<E>().into()
 }
 
 #[compiled_once]

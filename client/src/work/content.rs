@@ -1,7 +1,6 @@
-//! The rules for jobs that are files: how many fit into a batch, and how one fails that cannot be loaded.
+//! Decides how many jobs that are files fit into a batch.
 
-use super::{Job, JobError};
-use crate::Error;
+use super::Job;
 
 /// Maximum total size of the files that one batch loads, which bounds its memory. The first job's file is loaded even if
 /// it is larger.
@@ -16,13 +15,4 @@ pub(super) fn count_jobs_that_fit<'a>(jobs: impl Iterator<Item = &'a Job>, conte
         *index == 0 || bytes <= BATCH_FILE_BYTES_MAX
     };
     jobs.enumerate().take_while(fits).count()
-}
-
-impl JobError {
-    /// The failure of a job whose file was not loaded. The nodes get only the code, because the error's text may name
-    /// the file.
-    pub(super) fn of_unloaded_file(error: &Error) -> Self {
-        let reason = format!("the file exceeds the worker's content_max, or its download has failed [{}]", error.code);
-        Self { detail: Some(error.to_string()), ..Self::retry(reason) }
-    }
 }

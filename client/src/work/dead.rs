@@ -13,11 +13,11 @@ use super::source::open_message;
 use super::{consumers, parse_consumer_name};
 use crate::bus::{invalid_error, parse_subject};
 use crate::e2e::{Opener, Refusal};
-use crate::{Client, Consumer, Error, Received, Unibus};
+use crate::{Consumer, Error, Received, Unibus};
 
 /// A handle for listing, reading, retrying and discarding the dead letters of one consumer in one room.
 pub struct DeadLetters {
-    client: Client,
+    bus: Unibus,
     subject: Subject,
     name: ConsumerName,
     opener: Opener,
@@ -38,7 +38,7 @@ impl Unibus {
     /// Returns a bus with the same connections and keys, whose consumer calls refer to the consumers of `user`.
     ///
     /// Admins of a room may do everything with those consumers except create them. Users with whom a consumer is
-    /// [shared](Client::share_consumer) may work with it and with its dead letters.
+    /// [shared](crate::Client::share_consumer) may work with it and with its dead letters.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus, bob: unibus_proto::id::Handle) -> Result<(), unibus_client::Error> {
@@ -66,7 +66,7 @@ impl Unibus {
     #[doc(hidden)]
     pub fn dead_letters(&self, room: &str, name: &str) -> Result<DeadLetters, Error> {
         Ok(DeadLetters {
-            client: self.client.clone(),
+            bus: self.clone(),
             subject: parse_subject(room)?,
             name: parse_consumer_name(name)?,
             opener: Opener::new(self.keys()),
@@ -140,7 +140,7 @@ impl Unibus {
         let wanted: Option<BTreeSet<u64>> = sequences.map(|sequences| sequences.iter().copied().collect());
         let mut selected = Vec::new();
         for letters in self.dead_letters_of(rooms, name).await? {
-            let mut dead: Vec<u64> = letters.list().await?.iter().map(|dead| dead.sequence).collect();
+            let mut dead: Vec<u64> = letters.list_stored().await?.iter().map(|dead| dead.sequence).collect();
             dead.retain(|sequence| wanted.as_ref().is_none_or(|wanted| wanted.contains(sequence)));
             selected.push((letters, dead));
         }
@@ -158,10 +158,17 @@ impl DeadLetters {
     }
 
     fn consumer(&self) -> Consumer {
-        self.client.consumer(&self.subject, self.name.clone())
+        self.bus.client.consumer(&self.subject, self.name.clone())
     }
 
-    /// Lists the dead letters by sequence, with the reasons for which they failed.
+    /// Like [`list`](Self::list), without decrypting the reasons.
+    #[doc(hidden)]
+    pub async fn list_stored(&self) -> Result<Vec<DeadMessage>, Error> {
+        self.bus.client.dead_messages(&self.subject, &self.name).await
+    }
+
+    /// Lists the dead letters by sequence, with the reasons for which they failed. In an encrypted room, a reason can be
+    /// read only as long as its message can.
     ///
     /// Cancel safe.
     ///
@@ -173,7 +180,10 @@ impl DeadLetters {
     /// # Ok(()) }
     /// ```
     pub async fn list(&self) -> Result<Vec<DeadMessage>, Error> {
-        self.client.dead_messages(&self.subject, &self.name).await
+        let mut letters = self.list_stored().await?;
+        let reasons = letters.iter_mut().map(|letter| (letter.sequence, &mut letter.reason)).collect();
+        self.bus.open_reasons(&self.subject, reasons).await?;
+        Ok(letters)
     }
 
     /// Reads and decrypts the message with a sequence from [`list`](Self::list). Returns `None` if the message has
@@ -189,7 +199,8 @@ impl DeadLetters {
     /// # Ok(()) }
     /// ```
     pub async fn read(&mut self, sequence: u64) -> Result<Option<DeadLetter>, Error> {
-        let Some(message) = self.client.message_at(&self.subject, Sequence(sequence)).await? else { return Ok(None) };
+        let found = self.bus.client.message_at(&self.subject, Sequence(sequence)).await?;
+        let Some(message) = found else { return Ok(None) };
         let (message, refusal) = open_message(&mut self.opener, message).await?;
         self.opener.finish().await?;
         Ok(Some(DeadLetter { message, refusal }))

@@ -1,6 +1,5 @@
 //! The values that a worker and its program exchange.
 
-use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,14 +33,12 @@ pub struct Job {
 
 /// The failure of a handler.
 ///
-/// Nodes store the reason for a failure and can read it, also in an encrypted room. The `?` operator therefore reports
-/// only the name of the error's type, because the error's text may quote the message. The text stays in this process,
-/// in [`FailedJob::detail`].
+/// A dead letter keeps the first 200 characters of its reason, encrypted if its room is. The `?` operator retries the job,
+/// with the error's text as the reason.
 #[derive(Debug)]
 pub struct JobError {
     pub(super) action: FailureAction,
     pub(super) reason: String,
-    pub(super) detail: Option<String>,
 }
 
 /// What the worker does with a job whose handler has failed.
@@ -54,13 +51,13 @@ pub(super) enum FailureAction {
 }
 
 impl JobError {
-    /// Retries the job, unless this was its last delivery. Nodes can read `reason`.
+    /// Retries the job, unless this was its last delivery.
     ///
     /// ```no_run
     /// let error = unibus_client::JobError::retry("the database is down");
     /// ```
     pub fn retry(reason: impl Into<String>) -> Self {
-        Self { action: FailureAction::Retry, reason: reason.into(), detail: None }
+        Self { action: FailureAction::Retry, reason: reason.into() }
     }
 
     /// Like [`retry`](Self::retry), after `delay` instead of the consumer's delay. A delay of more than 7 days is
@@ -73,13 +70,13 @@ impl JobError {
         Self { action: FailureAction::RetryIn(delay.min(Duration::from_millis(DELAY_MS_MAX))), ..Self::retry(reason) }
     }
 
-    /// Makes the job a dead letter at once. Nodes can read `reason`.
+    /// Makes the job a dead letter at once.
     ///
     /// ```no_run
     /// let error = unibus_client::JobError::dead_letter("the body is not JSON");
     /// ```
     pub fn dead_letter(reason: impl Into<String>) -> Self {
-        Self { action: FailureAction::DeadLetter, reason: reason.into(), detail: None }
+        Self { action: FailureAction::DeadLetter, reason: reason.into() }
     }
 
     /// Shuts the worker down, for a fault of the worker and not of the job. Other workers get the job at once, and
@@ -89,19 +86,19 @@ impl JobError {
     /// let error = unibus_client::JobError::shutdown();
     /// ```
     pub fn shutdown() -> Self {
-        Self { action: FailureAction::Shutdown, reason: "the worker shuts down".into(), detail: None }
+        Self { action: FailureAction::Shutdown, reason: "the worker shuts down".into() }
     }
 }
 
 impl<E: Into<BoxError>> From<E> for JobError {
     fn from(error: E) -> Self {
-        Self { detail: Some(error.into().to_string()), ..Self::retry(type_name::<E>()) }
+        Self::retry(error.into().to_string())
     }
 }
 
 impl fmt::Display for JobError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.detail.as_ref().unwrap_or(&self.reason))
+        f.write_str(&self.reason)
     }
 }
 
@@ -164,10 +161,8 @@ pub struct FailedJob {
     pub deliveries: u32,
     /// Maximum number of deliveries that the consumer allows.
     pub deliveries_max: u32,
-    /// The reason that was reported to the nodes.
+    /// The reason that the handler gave, or the text of its error.
     pub reason: String,
-    /// The text of the handler's error, which the nodes do not get.
-    pub detail: Option<String>,
     /// True if the job has become a dead letter. A consumer that already has the maximum number of dead letters retries
     /// the job instead.
     pub is_dead: bool,

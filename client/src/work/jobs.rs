@@ -345,7 +345,7 @@ impl LeasedJob {
     }
 
     /// Reports a failure. The job is delivered again after the consumer's retry delay, or becomes a dead letter if
-    /// this was its last delivery. Nodes can read `reason`.
+    /// this was its last delivery.
     ///
     /// Cancel safe: the failure is either recorded, or the lease expires, which has the same effect without a reason.
     ///
@@ -371,7 +371,7 @@ impl LeasedJob {
         self.lease.fail(JobError::retry_in(delay, reason)).await.map(drop)
     }
 
-    /// Makes the job a dead letter. Nodes can read `reason`.
+    /// Makes the job a dead letter.
     ///
     /// Cancel safe: the job either becomes a dead letter or is delivered again.
     ///

@@ -21,7 +21,8 @@ use super::job::FailureAction;
 use super::rooms_consumer::is_consumer_gone;
 use super::source::{JobSource, LeasedMessages};
 use super::{FailedJob, JobError, JobOutcome, Notice};
-use crate::transport::platform::timeout;
+use crate::e2e::ReasonKey;
+use crate::transport::platform::{random, timeout};
 use crate::{Consumer, Error, Fetched, SharedPlatform, in_same_trace};
 
 /// The messages of one fetch, whose leases are extended with one call.
@@ -53,6 +54,8 @@ pub(super) struct Lease {
     batch: Arc<LeaseBatch>,
     pub(super) sequence: Sequence,
     pub(super) deliveries: u32,
+    /// Encrypts the reason of a failure. It is set once the message is decrypted.
+    pub(super) reason_key: Option<ReasonKey>,
 }
 
 /// Begins to extend the leases of the messages that `consumer` has just fetched, and returns them in the same order.
@@ -92,6 +95,7 @@ pub(super) fn begin_leases(
         batch: batch.clone(),
         sequence: fetched.message.sequence,
         deliveries: fetched.deliveries,
+        reason_key: None,
     };
     fetched.iter().map(lease).collect()
 }
@@ -203,25 +207,27 @@ impl Lease {
     /// Reports a failure with its reason. After its last delivery, the job becomes a dead letter. Returns `None` if the
     /// job is lost.
     pub(super) async fn fail(self, error: JobError) -> Result<Option<FailedJob>, Error> {
-        let JobError { action, reason, detail } = error;
+        let JobError { action, reason } = error;
         let Self { sequence, deliveries, .. } = self;
         let room_id = self.room_id();
         let is_final = action == FailureAction::DeadLetter;
         let (deliveries_max, is_dead) = self.batch.source.decide_dead_letter(room_id, deliveries, is_final).await?;
 
         let held = [self.held_message()];
+        let sealed = self.reason_key.as_ref().map(|key| key.seal(&reason, random(self.batch.source.platform())));
         let batch = self.end().await;
         let delay = match action {
             FailureAction::RetryIn(delay) if !is_dead => Some(delay),
             _ => None,
         };
-        let report = delay.map_or_else(|| Report::failure(sequence, &reason, is_dead), Report::retry_in);
+        let failure = || Report::failure(sequence, sealed.as_ref().unwrap_or(&reason), is_dead);
+        let report = delay.map_or_else(failure, Report::retry_in);
         if !batch.report(&held, report).await?.lost.is_empty() {
             return Ok(None);
         }
         batch.source.client().core.vitals.jobs_failed.add(1);
         let subject = batch.subject.clone();
-        Ok(Some(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, detail, is_dead, delay }))
+        Ok(Some(FailedJob { room_id, subject, sequence, deliveries, deliveries_max, reason, is_dead, delay }))
     }
 
     /// Turns a message that no handler has seen into a dead letter.

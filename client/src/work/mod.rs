@@ -22,6 +22,7 @@ mod notice;
 mod order;
 mod pace;
 pub(crate) mod queue;
+mod reasons;
 pub(crate) mod rooms_consumer;
 pub(crate) mod run;
 mod running;

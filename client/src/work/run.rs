@@ -578,7 +578,6 @@ impl WorkerLoop {
     /// Runs a handler, whose output is `None` if it has panicked.
     fn start_handler(&mut self, ticket: u64, work: BoxFuture<'static, Option<Result<(), JobError>>>) {
         let guard = HandlerGuard { jobs: self.jobs.clone(), ticket, result: None };
-        // The text of a panic may quote the message.
         let work = work.map(move |result| {
             guard.finish(result.unwrap_or_else(|| Err(JobError::retry("the handler panicked"))));
         });

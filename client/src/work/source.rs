@@ -23,7 +23,7 @@ use super::lease::{self, Exchange, Lease};
 use super::rooms_consumer::is_consumer_gone;
 use super::{ConsumerSetup, Job, JobError, JobOutcome, Notice, Worker, consumers, parse_consumer_name, unreadable};
 use crate::bus::parse_room_id;
-use crate::e2e::{Opener, Refusal};
+use crate::e2e::{Opener, ReasonKey, Refusal};
 use crate::transport::platform::{random, timeout};
 use crate::transport::warnings;
 use crate::{
@@ -348,7 +348,7 @@ impl JobSource {
             return Ok(());
         }
         warnings::log(&WarningCode::HandlerFailed.with(format!("consumer {}: a job has failed: {error}", self.name)));
-        Err(JobError::of_unloaded_file(&error))
+        Err(error.into())
     }
 
     /// Starts the leases of the messages that `consumer` has just fetched, and reports any jobs that it has missed.
@@ -495,9 +495,10 @@ impl JobSource {
 
         let mut deliveries = Vec::with_capacity(opened.len());
         let mut unreadable = Vec::new();
-        for ((message, refusal), lease) in opened.into_iter().zip(leases) {
+        for ((message, refusal), mut lease) in opened.into_iter().zip(leases) {
             match refusal {
                 None => {
+                    lease.reason_key = ReasonKey::of(&message);
                     let position = Position::of(&message, lease.history());
                     let lease_id = lease.held_message().lease_id;
                     let job = Job { message, deliveries: lease.deliveries, position, lease_id, content_error: None };

@@ -63,14 +63,14 @@ async fn select_rooms(
 }
 
 /// Returns the dead letters with these sequence numbers, or all if `sequences` is empty. Fails if a number is not that
-/// of a dead letter.
+/// of a dead letter. The reasons are not decrypted.
 pub(super) async fn select_dead_letters(
     letters: &DeadLetters,
     named: &str,
     sequences: &[u64],
     step: &str,
 ) -> Result<Vec<DeadMessage>> {
-    let mut dead = letters.list().await.during(step)?;
+    let mut dead = letters.list_stored().await.during(step)?;
     let sequences: BTreeSet<u64> = sequences.iter().copied().collect();
     if let Some(other) =
         sequences.iter().find(|sequence| dead.binary_search_by_key(*sequence, |dead| dead.sequence).is_err())
@@ -97,7 +97,7 @@ async fn retry_in_room(client: &Client, subject: &Subject, name: &ConsumerName, 
     let step = format!("retry the dead letters of {name} in {subject}");
     let letters = letters(client, subject, name)?;
     let wanted: BTreeSet<u64> = sequences.iter().copied().collect();
-    let dead = letters.list().await.during(&step)?.into_iter().map(|dead| dead.sequence);
+    let dead = letters.list_stored().await.during(&step)?.into_iter().map(|dead| dead.sequence);
     let chosen: Vec<u64> = dead.filter(|sequence| wanted.is_empty() || wanted.contains(sequence)).collect();
     letters.retry(&chosen).await.during(&step)?;
     let retried = chosen.len() as u64;

@@ -105,7 +105,7 @@ impl<'a> DeadLetterMover<'a> {
         let file = self.bus.file_of(&found.message)?;
         let key = format!("dead/{}/{name}/{}/{}", found.message.room_id, dead.sequence, dead.failed_ms);
         let key = (dead.failed_ms > 0).then_some(key.as_str());
-        let reason = Header { name: REASON_HEADER.into(), value: reason(dead) };
+        let reason = Header { name: REASON_HEADER.into(), value: found.message.open_reason(&reason(dead)) };
         let (message, _) = ORIGIN_HEADERS.add(found.message, subject.as_str(), Some(reason));
         match (file, key) {
             (Some(file), _) => self.copy_file(file, message.headers, key).await,

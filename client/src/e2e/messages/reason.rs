@@ -16,6 +16,9 @@ use crate::message::seal::{ReasonSeed, SealState};
 
 const NONCE_BYTES: usize = 24;
 
+/// Stands for a reason that cannot be decrypted.
+pub(crate) const UNREADABLE_REASON: &str = "encrypted, and this device cannot read its message";
+
 /// What a reader of a message needs to encrypt and decrypt the reasons of its failures.
 #[derive(Clone, Debug)]
 pub(crate) struct ReasonKey {
@@ -51,5 +54,22 @@ impl ReasonKey {
         let mut text = self.cipher().decrypt(&XNonce::from(*nonce), payload).ok()?;
         text.truncate(unpadded_length(&text)?);
         String::from_utf8(text).ok()
+    }
+}
+
+impl Received {
+    /// Returns the reason of a failure of this message as nodes may get it. It is encrypted if the message was.
+    #[doc(hidden)]
+    pub fn seal_reason(&self, reason: &str, nonce: [u8; NONCE_BYTES]) -> String {
+        ReasonKey::of(self).map_or_else(|| reason.into(), |key| key.seal(reason, nonce))
+    }
+
+    /// Returns the text of a reason that nodes have stored for this message.
+    #[doc(hidden)]
+    pub fn open_reason(&self, reason: &str) -> String {
+        if !reason.starts_with(SEALED_REASON_PREFIX) {
+            return reason.into();
+        }
+        ReasonKey::of(self).and_then(|key| key.open(reason)).unwrap_or_else(|| UNREADABLE_REASON.into())
     }
 }

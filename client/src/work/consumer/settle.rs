@@ -5,16 +5,13 @@ use std::ops::Range;
 use std::time::Duration;
 
 use unibus_macros::compiled_once;
-use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, DEAD_MAX, SEALED_REASON_CHARS_MAX};
 use unibus_proto::position::Sequence;
 use unibus_proto::v1::{self, Settlement, settlement::Outcome};
 
 use super::Consumer;
 use crate::Error;
 use crate::transport::nodes::Target;
-
-/// Maximum number of characters of a failure's reason that are sent. The nodes store fewer.
-const REASON_CHARS_MAX: usize = 1_000;
 
 /// A message whose result is to be reported.
 #[derive(Clone, Copy)]
@@ -45,7 +42,7 @@ impl Report {
     /// The failure of one message, which becomes a dead letter if `is_last` is set.
     pub fn failure(failed: Sequence, reason: &str, is_last: bool) -> Self {
         let mut report = Self::of(if is_last { Outcome::Term } else { Outcome::Nak });
-        let reason = reason.chars().take(REASON_CHARS_MAX).collect();
+        let reason = reason.chars().take(SEALED_REASON_CHARS_MAX).collect();
         report.request.reasons = vec![v1::FailureReason { sequence: failed.0, reason }];
         report
     }
@@ -90,7 +87,8 @@ impl Consumer {
     }
 
     /// Reports a message as failed, with a reason. It is delivered again after the consumer's retry delay or, if
-    /// `is_last` is set, becomes a dead letter. The nodes keep the reason of a dead letter.
+    /// `is_last` is set, becomes a dead letter. The nodes keep the reason of a dead letter, and get it as it is
+    /// given here.
     pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
         self.report_by_sequence([failed], Report::failure(failed, reason, is_last)).await
     }

@@ -5,8 +5,9 @@ use std::ops::Range;
 
 use unibus_proto::envelope::SEALED_REASON_PREFIX;
 use unibus_proto::fields::invalid;
-use unibus_proto::limits::REASON_CHARS_MAX;
-use unibus_proto::limits::{DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, RETRY_MS_MAX};
+use unibus_proto::limits::{
+    DEAD_LETTERS_MAX, DEAD_MAX, QUEUED_MAX, REASON_CHARS_MAX, RETRY_MS_MAX, SEALED_REASON_CHARS_MAX,
+};
 use unibus_proto::log::{EntryKeys, FetchReply, HandedOut};
 use unibus_proto::row::{ConsumerRow, FailureRow, GroupRow, RoomRow, UnackedRun};
 use unibus_proto::v1::settlement::Outcome;
@@ -24,9 +25,6 @@ use crate::step::Step;
 /// Maximum number of failure reasons in a consumer's row below feature level 9. It is small because every fetch
 /// rewrites the row.
 pub(super) const FAILURE_REASONS_MAX: usize = 128;
-/// Maximum length of a stored reason that is encrypted, in characters. It holds [`REASON_CHARS_MAX`] characters of four
-/// bytes each.
-const SEALED_REASON_CHARS_MAX: usize = 1_200;
 /// Number of waiting entries in a consumer's row from which a fetch queues no more behind their keys just to find jobs to
 /// prefetch. One batch of them keeps the next fetch supplied, and leaves the row far from overflowing.
 const PREFETCH_WAITING_MAX: u32 = 256;

@@ -4,6 +4,7 @@
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use unibus_client::{Client, DeadLetter, DeadLetters};
+use unibus_proto::envelope::SEALED_REASON_PREFIX;
 use unibus_proto::id::ConsumerName;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
@@ -17,7 +18,7 @@ use crate::console::action::Action;
 use crate::console::page::Page;
 use crate::console::ui::{self, Tone};
 use crate::operations::consumers::dead::{letters, reason};
-use crate::session::During;
+use crate::session::{During, bus};
 
 /// Number of dead letters per page.
 const PAGE_SIZE: usize = 20;
@@ -43,7 +44,16 @@ pub(super) async fn render_dead_letters_card(
     }
     let from: Option<u64> = page.parse_query("from")?;
     let found = client.dead_messages_page(subject, name, Sequence(from.unwrap_or(0))).await;
-    let found = found.during(format!("dead letters of {name} in {subject}"))?;
+    let step = format!("dead letters of {name} in {subject}");
+    let mut found = found.during(&step)?;
+    let reasons = found.messages.iter_mut().take(PAGE_SIZE).map(|dead| (dead.sequence, &mut dead.reason));
+    if page.console.hides_bodies {
+        // A reason may quote its message.
+        let sealed = reasons.filter(|(_, reason)| reason.starts_with(SEALED_REASON_PREFIX));
+        sealed.for_each(|(_, reason)| *reason = "hidden, like the message".into());
+    } else {
+        bus(client.clone())?.open_reasons(subject, reasons.collect()).await.during(&step)?;
+    }
     let (shown, later) = found.messages.split_at(PAGE_SIZE.min(found.messages.len()));
 
     let mut readers = Vec::new();

@@ -64,7 +64,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
     let step = format!("dead message {sequence} of {name} in {subject}");
     let named = consumer_arguments(client, subject, name);
     let mut letters = letters(client, subject, name)?;
-    let dead = letters.list().await.during(&step)?;
+    let dead = letters.list_stored().await.during(&step)?;
     let Some(dead) = dead.into_iter().find(|dead| dead.sequence == sequence) else {
         let message = format!("{step}: this message is not a dead letter");
         return Err(Failure::local(message).remedy(format!("unibusctl consumer dead list {named}")));
@@ -74,6 +74,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
         .await
         .during(&step)?
         .ok_or_else(|| missing_content_error(&named, &[sequence]).during(&step))?;
+    let reason = found.message.open_reason(&reason(&dead));
     let mut sink = Sink::new(MessageForm::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
@@ -81,8 +82,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
     }
     sink.flush()?;
     out.hint(format!(
-        "this message is a dead letter; reason: {}\nnext: unibusctl consumer dead retry {named} {sequence}",
-        reason(&dead)
+        "this message is a dead letter; reason: {reason}\nnext: unibusctl consumer dead retry {named} {sequence}"
     ));
     Ok(())
 }

@@ -26,7 +26,8 @@ pub async fn explain(
     out: Output,
 ) -> Result<()> {
     let step = format!("explain message {sequence} of {subject} for consumer {name}");
-    let found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
+    let mut found = client.explain_delivery(subject, name, Sequence(sequence)).await.during(&step)?;
+    bus(client.clone())?.open_reasons(subject, vec![(sequence, &mut found.reason)]).await.during(&step)?;
     let head = client.room(subject).await.during(&step)?.head;
     let named = dead::consumer_arguments(client, subject, name);
     let (state, mut words) = match sequence > head {
