@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use prost::Message;
 use unibus_broker::cluster::peer::frame::FrameDecoder;
-use unibus_proto::delivery::{cut_chunk, entry_at, sequence_of};
+use unibus_proto::delivery::{ChunkWriter, cut_chunk, entry_at, sequence_of};
 use unibus_proto::v1::{
     AppendRosterRequest, CreateRoomRequest, Delivery, DeliveryBatch, DeviceBundle, DeviceList, GetCertificatesResponse,
     PublishRequest, ReadAccessResponse, RosterEvent, Signed, SubscribeRequest, TokenClaims,
@@ -74,14 +74,17 @@ pub fn deliveries(bytes: &[u8]) {
     let decoded = batch.deliveries();
     let mut found = Vec::new();
     for chunk in batch.into_chunks() {
-        let (mut at, mut count) = (0, 0);
+        let mut at = 0;
+        let mut whole = ChunkWriter::default();
         while at < chunk.len() {
             let Ok(entry) = entry_at(&chunk, at) else { panic!("a chunk of a batch is cut off") };
             drop(sequence_of(&chunk[entry.clone()]));
             found.push(Delivery::decode(&chunk[entry.clone()]));
-            (at, count) = (entry.end, count + 1);
+            whole.push(&chunk[entry.clone()]);
+            at = entry.end;
         }
-        assert_eq!(cut_chunk(&chunk, 0..count).expect("all of it"), chunk);
+        assert_eq!(cut_chunk(&chunk, 0, 0..u64::MAX).expect("all of it"), whole.finish());
+        drop(cut_chunk(&chunk, 0, 1..3));
     }
     assert_eq!(decoded.ok(), found.into_iter().collect::<Result<Vec<_>, _>>().ok());
 }

@@ -18,19 +18,22 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub type Target = fn(&[u8]);
 
 /// Every target, by name.
-pub const TARGETS: [(&str, Target); 14] = [
+pub const TARGETS: [(&str, Target); 17] = [
     ("access-page", codecs::access_page),
     ("certificate", texts::certificate),
     ("certificate-paths", codecs::certificate_paths),
     ("config", texts::config),
     ("credentials", texts::credentials),
     ("deliveries", codecs::deliveries),
+    ("envelope", runs::envelope),
     ("machine", machine),
     ("peer-frame", codecs::peer_frame),
     ("policy", texts::policy),
     ("raft-codec", codecs::raft_codec),
     ("run-message", runs::run_message),
+    ("run-record", runs::run_record),
     ("signed", codecs::signed),
+    ("stored-run", runs::stored_run),
     ("subject", texts::subject),
     ("wal-frame", codecs::wal_frame),
 ];

@@ -223,6 +223,9 @@ pub fn of_stored(bytes: &[u8]) -> Result<Entry, String> {
             Ok(Entry { sequence: delivery.sequence, id, body: hash_bytes(&message.body) })
         }
         Some(delivery::Entry::Roster(roster)) => Ok(roster_entry(delivery.sequence, roster.event.as_ref())),
+        Some(delivery::Entry::Run(_)) => {
+            Err(format!("stored delivery {} is a run that was not split", delivery.sequence))
+        }
         None => Err(format!("stored delivery {} has no entry", delivery.sequence)),
     }
 }

@@ -70,6 +70,9 @@ impl World {
             if let (Item::Message(message), None) = item? {
                 let body = String::from_utf8_lossy(&message.body);
                 found.push(format!("{body} of {}, restored by {:?}", message.user, message.restored_by()));
+                let has_id = protection != Protection::Signed && message.restored_by().is_some();
+                let id = has_id.then(|| format!("original-{body}"));
+                ensure!(Kept, message.id == id, "a copy has the id {:?}, expected {id:?}", message.id);
             }
         }
         let first = if protection == Protection::Encrypted { early + 1 } else { 1 };
@@ -92,6 +95,7 @@ impl World {
         let entry = |original_sequence: u64| ImportedEntry {
             original_sequence,
             content: Message::new(original_sequence.to_string()).header(RESTORED_USER, SENDER),
+            id: Some(format!("original-{original_sequence}")),
             ttl: None,
             upload: None,
         };
