@@ -78,7 +78,7 @@ pub struct PubArgs {
 
     /// Add this header to every message; may be repeated
     ///
-    /// Headers are never encrypted: the nodes can read them even in encrypted rooms.
+    /// In an encrypted room, the nodes can read its name, but not its value.
     #[arg(long, short = 'H', value_name = "NAME:VALUE", value_parser = parse::header)]
     pub header: Vec<(String, String)>,
 
