@@ -234,6 +234,7 @@ impl World {
         match method {
             "GetAudience" => GetAudienceRequest { room, ..Default::default() }.encode_to_vec(),
             "GetKeyring" => GetKeyringRequest { room, keyring_id: unique(32), ..Default::default() }.encode_to_vec(),
+            "GetNamingKey" => GetNamingKeyRequest { room }.encode_to_vec(),
             "ListKeyrings" => ListKeyringsRequest { room, ..Default::default() }.encode_to_vec(),
             "AddWraps" => AddWrapsRequest { room, ..Default::default() }.encode_to_vec(),
             "PutKeyring" => {

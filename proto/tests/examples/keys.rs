@@ -35,6 +35,7 @@ pub fn commands() -> Vec<Command> {
             actor: Some(actor()),
             wraps: vec![wrap()],
             has_more: true,
+            replaces: Default::default(),
         }),
         Command::InviteeSet(log::InviteeSet {
             room_id: id(2),
@@ -112,6 +113,7 @@ pub fn keyring() -> Keyring {
         recovered_ms: AT,
         audience_hash: hash(5),
         is_for_state: false,
+        is_for_names: false,
     };
     Keyring { terms: Some(terms), check: hash(7), client_level: 0 }
 }

@@ -96,8 +96,7 @@ pub fn roster_event() -> RosterEvent {
         invitation: None,
         returning_key: Default::default(),
         ended_devices: Vec::new(),
-        id_window_ms: None,
-    }
+        id_window_ms: None, hides_ids: false }
 }
 
 pub fn claims() -> TokenClaims {
@@ -404,7 +403,7 @@ pub fn commands() -> Vec<Command> {
         }),
         Command::WipeBegin(log::WipeBegin {}),
         Command::WipeDone(log::WipeDone { number: 3 }),
-        Command::MessageErase(log::MessageErase { room_id: id(4), user: "alice".into(), sequence: 9 }),
+        Command::MessageErase(log::MessageErase { room_id: id(4), user: "alice".into(), sequence: 9, stored_ms: 0 }),
     ];
     commands.extend(keys::commands());
     commands.extend(consumers::commands());
@@ -585,8 +584,7 @@ pub fn room_row() -> row::RoomRow {
         members: 7,
         admins: 8,
         ..row::RoomRow::default()
-    }
-}
+    }, ..Default::default() }
 
 pub fn span_row() -> row::SpanRow {
     row::SpanRow {
@@ -603,8 +601,7 @@ pub fn span_row() -> row::SpanRow {
 pub fn retained_room_row() -> row::RoomRow {
     let policy = RoomPolicy { retention: Some(RETENTION), ..POLICY };
     let (oldest, newest) = (Some(span_row()), Some(row::SpanRow { first_sequence: 3, ..span_row() }));
-    row::RoomRow { policy: Some(policy), oldest, newest, retention_due_ms: AT, ..room_row() }
-}
+    row::RoomRow { policy: Some(policy), oldest, newest, retention_due_ms: AT, ..room_row() }, ..Default::default() }
 
 pub fn producer_row() -> row::ProducerRow {
     let (opened_ms, used_ms) = (AT, AT + 1);
@@ -642,8 +639,7 @@ pub fn stored_message() -> StoredMessage {
         number: 2,
         headers: headers(),
         body: Bytes::from_static(b"hello"),
-        original: None,
-    }
+        original: None, id: String::new() }
 }
 
 pub fn delivery(entry: delivery::Entry) -> Delivery {

@@ -31,6 +31,7 @@ fn content() -> StateContent {
         signed_ms: AT,
         keyring_id: hash(3),
         roster_hash: hash(4),
+        ..Default::default()
     };
     let mut content = StateContent { terms: Some(terms), body: "body".into(), ..StateContent::default() };
     let place = Place { cluster: CLUSTER, room: RoomId([2; 16]), kind: StateKind::Schedule, name: "weekly" };

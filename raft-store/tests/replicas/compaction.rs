@@ -120,7 +120,7 @@ async fn an_erased_message_leaves_every_file_also_on_a_node_that_was_down() {
     let mut lab = mixed().await;
     let away = follower(&lab).await;
     lab.kill(away).await;
-    let erase = MessageErase { room_id: room_id(QUIET).to_bytes(), user: "ada".into(), sequence: 7 };
+    let erase = MessageErase { room_id: room_id(QUIET).to_bytes(), user: "ada".into(), sequence: 7, stored_ms: 0 };
     lab.propose(SHARD, Command::MessageErase(erase)).await;
     let expected = lab.timeline(lab.leader(SHARD).await, room_id(QUIET)).await;
     let with_content = expected.iter().filter(|entry| entry.bytes.ends_with(b">")).map(|entry| entry.sequence.0);

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use unibus_proto::v1::SealedBody;
 use vodozemac::megolm::{GroupSession, InboundGroupSession, MegolmMessage, SessionConfig};
 
-use super::{NOW, ROOM, Scene, opening};
+use super::{ROOM, Scene, opening, seal_single};
 use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
 
 const BATCHES: u32 = 300;
@@ -84,7 +84,7 @@ fn figures() {
         let mut all = Vec::new();
         for batch in 0..BATCHES {
             alone.batch(&body);
-            let seal = || (0..BATCH).map(|_| scene.sealing.seal(&author, ROOM, &[], body.clone(), NOW)).collect();
+            let seal = || (0..BATCH).map(|_| seal_single(&mut scene.sealing, &author, body.clone())).collect();
             let sealed: Vec<_> = seals.measure(BATCH, seal);
             opens.measure(BATCH, || {
                 for (sequence, sealed) in (5 + u64::from(batch * BATCH)..).zip(&sealed) {
@@ -96,6 +96,7 @@ fn figures() {
                         user,
                         device,
                         headers: &[],
+                        record: None,
                         read_from: 0,
                     };
                     black_box(opening.open(&shown, sealed, &roster)).expect("readable");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use unibus_host::files::Identity;
 use unibus_proto::v1::{RoomPolicy, RosterOp};
 
-use super::{CLUSTER, NOW, ROOM, Scene, identity, opening, somebody};
+use super::{CLUSTER, NOW, ROOM, Scene, identity, opening, seal_single, somebody};
 use crate::e2e::Refusal;
 use crate::e2e::messages::inbound::ReportedMessage;
 use crate::e2e::messages::outbound::OutboundSession;
@@ -22,7 +22,7 @@ fn hear(scene: &Scene, writer: &Identity) -> Result<Bytes, Refusal> {
     let roster = scene.roster();
     let mut sealing = OutboundSession::new(writer, CLUSTER, ROOM, &roster, NOW);
     let mut session = opening(writer, &sealing.key()).expect("the writer has certified it");
-    let sealed = sealing.seal(&writer.device_name(), ROOM, &[], Bytes::from_static(b"a task"), NOW);
+    let sealed = seal_single(&mut sealing, &writer.device_name(), "a task");
     let shown = ReportedMessage {
         room: ROOM,
         sequence: scene.events.next_sequence() - 1,
@@ -30,9 +30,10 @@ fn hear(scene: &Scene, writer: &Identity) -> Result<Bytes, Refusal> {
         user: writer.handle.as_str(),
         device: &writer.device_id().0,
         headers: &[],
+        record: None,
         read_from: 0,
     };
-    session.open(&shown, &sealed, &roster)
+    session.open(&shown, &sealed, &roster).map(|plaintext| plaintext.body)
 }
 
 #[test]

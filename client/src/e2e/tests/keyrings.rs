@@ -26,6 +26,7 @@ fn terms(scene: &Scene, writer: &Identity) -> KeyringTerms {
         recovered_ms: 0,
         audience_hash: vec![1; 32].into(),
         is_for_state: false,
+        is_for_names: false,
     }
 }
 

@@ -27,7 +27,8 @@
 //!   `p7_a_device_list_is_never_set_back`
 //! - each is shown another history: `p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed`,
 //!   `p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one`
-//! - a message of a run is forged with the run's key, altered, moved or repeated: `runs.rs`, `keyring-lies`
+//! - a message of a run is forged with the run's key, altered, moved or repeated: `runs.rs`, `envelopes.rs`,
+//!   `keyring-lies`
 //! - a revoked device signs a message or a change, or a roster is out of order: `rosters.rs`,
 //!   `proto/trust/tests/lies.json`
 //! - a weaker algorithm, plaintext: `p7_a_session_of_another_algorithm_is_refused`, `lying-nodes`
@@ -35,6 +36,7 @@
 //! - a stolen, copied or restored store: `records_open_for_their_device_and_under_their_name_only`,
 //!   `keys-set-back`
 
+mod envelopes;
 mod figures;
 mod guests;
 mod keyrings;
@@ -46,20 +48,27 @@ mod runs;
 mod schedules;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use chacha20poly1305::aead::{Aead, KeyInit};
+use chacha20poly1305::{ChaCha20Poly1305, Nonce};
 use prost::Message as _;
 use unibus_host::files::Identity;
 use unibus_proto::id::{ClusterId, RoomId};
+use unibus_proto::run::headers_hash;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::*;
 use unibus_trust::Roster;
 
 use super::Refusal;
-use crate::e2e::messages::attached::SplitBody;
-use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
+use crate::e2e::messages::inbound::{InboundSession, Plaintext, ReportedMessage};
+use crate::e2e::messages::naming_key::NamingKey;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::e2e::messages::seen::SessionPlace;
+use crate::message::outgoing::Outgoing;
+use crate::message::seal::RunRecord;
+use crate::transport::platform::test_platform;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const ROOM: RoomId = RoomId([1; 16]);
@@ -152,6 +161,41 @@ pub fn opening(sender: &Identity, key: &SessionKey) -> Option<InboundSession> {
         .map(|(_, opening)| opening)
 }
 
+fn naming_key() -> NamingKey {
+    NamingKey::new(&[3; 32], "alice".parse().unwrap(), 1, false)
+}
+
+fn headers() -> Vec<Header> {
+    vec![Header { name: "lang".into(), value: "en".into() }]
+}
+
+/// Encrypts messages as a publisher does, and returns what it sends.
+fn seal(session: &mut OutboundSession, author: &DeviceName, messages: &[Outgoing], as_record: bool) -> Vec<Outgoing> {
+    let names = naming_key();
+    let plaintexts: Vec<_> = messages.iter().collect();
+    let run = session.seal(&test_platform(), (author, ROOM), Some(&names), &plaintexts, NOW);
+    run.into_outgoing(Some(&names), &plaintexts, as_record)
+}
+
+/// Encrypts a message without headers as a run of one.
+fn seal_single(session: &mut OutboundSession, author: &DeviceName, body: impl Into<Bytes>) -> SealedBody {
+    let sent = seal(session, author, &[crate::Message::new(body.into()).into()], false).remove(0);
+    SealedBody::decode(sent.message.body).expect("a single message")
+}
+
+/// The formats that readers know.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Format {
+    /// Without envelopes, as stored messages may be.
+    Bare,
+    /// With envelopes, as single messages.
+    Singles,
+    /// With envelopes, and a run of several messages as one record.
+    Record,
+}
+
+const FORMATS: [Format; 3] = [Format::Bare, Format::Singles, Format::Record];
+
 /// A message at a place, as nodes show it.
 #[derive(Clone)]
 pub struct Message {
@@ -159,10 +203,14 @@ pub struct Message {
     user: String,
     device: Vec<u8>,
     headers: Vec<Header>,
+    /// The message, or the head of its record.
     sealed: SealedBody,
+    record: Option<(Arc<RunRecord>, u32)>,
 }
 
 pub struct Scene {
+    /// The format in which Alice publishes.
+    format: Format,
     /// The place from which on the reader has opened all messages.
     read_from: u64,
     /// The local time, for messages that are not stored.
@@ -175,13 +223,17 @@ pub struct Scene {
 
 impl Scene {
     pub fn new() -> Self {
+        Self::with_format(Format::Record)
+    }
+
+    fn with_format(format: Format) -> Self {
         let (alice, bob) = (identity("alice"), identity("bob"));
         let mut events = Events::of(&alice);
         events.add(&alice, &bob, RoomRole::Member);
         let roster = events.roster().expect("signed as it must be");
         let sealing = OutboundSession::new(&alice, CLUSTER, ROOM, &roster, NOW);
         let opening = opening(&alice, &sealing.key()).expect("her own");
-        Self { read_from: 0, ephemeral_now_ms: None, alice, events, sealing, opening }
+        Self { format, read_from: 0, ephemeral_now_ms: None, alice, events, sealing, opening }
     }
 
     pub fn alice(&self) -> &Identity {
@@ -197,15 +249,50 @@ impl Scene {
     }
 
     pub fn say(&mut self, text: &'static str, sequence: u64) -> Message {
-        let headers = vec![Header { name: "lang".into(), value: "en".into() }];
-        let sealed =
-            self.sealing.seal(&self.alice.device_name(), ROOM, &headers, Bytes::from_static(text.as_bytes()), NOW);
-        let (user, device) = (self.alice.handle.to_string(), self.alice.device_id().0.to_vec());
-        Message { sequence, user, device, headers, sealed }
+        if self.format != Format::Bare {
+            return self
+                .publish(&[crate::Message { headers: headers(), body: text.into() }.into()], sequence)
+                .remove(0);
+        }
+        let content = SealedContent { body: text.into(), ..self.bare_content() };
+        let sealed = self.sealing.encrypt(&content);
+        self.shown(sequence, headers(), sealed)
+    }
+
+    /// Returns the content of a message that belongs to no run, without its body.
+    fn bare_content(&self) -> SealedContent {
+        let headers_hash = headers_hash(&headers()).to_vec().into();
+        SealedContent { headers_hash, ..self.sealing.content_without_body(&self.author(), ROOM, NOW) }
+    }
+
+    /// Lets Alice publish a run with envelopes, which is stored from `first_sequence` on.
+    fn publish(&mut self, messages: &[Outgoing], first_sequence: u64) -> Vec<Message> {
+        let author = self.author();
+        let sent = seal(&mut self.sealing, &author, messages, self.format == Format::Record);
+        let show = |(sent, sequence): (Outgoing, u64)| {
+            let crate::Message { headers, body } = sent.message;
+            let Some(position) = sent.run_position else {
+                return self.shown(sequence, headers, SealedBody::decode(body).expect("a single message"));
+            };
+            let SealedRun { head, items } = SealedRun::decode(body).expect("a record");
+            let record = RunRecord::new(head.expect("a head"), items);
+            let shown = self.shown(sequence, record.items[position as usize].headers.clone(), record.head.clone());
+            Message { record: Some((Arc::new(record), position)), ..shown }
+        };
+        sent.into_iter().zip(first_sequence..=u64::MAX).map(show).collect()
+    }
+
+    fn shown(&self, sequence: u64, headers: Vec<Header>, sealed: SealedBody) -> Message {
+        let user = self.alice.handle.to_string();
+        Message { sequence, user, device: self.alice.device_id().0.to_vec(), headers, sealed, record: None }
     }
 
     pub fn read(&mut self, message: &Message) -> Result<Bytes, Refusal> {
-        let Message { sequence, user, device, headers, sealed } = message;
+        self.open(message).map(|plaintext| plaintext.body)
+    }
+
+    fn open(&mut self, message: &Message) -> Result<Plaintext, Refusal> {
+        let Message { sequence, user, device, headers, sealed, record } = message;
         let shown = ReportedMessage {
             room: ROOM,
             sequence: *sequence,
@@ -213,6 +300,7 @@ impl Scene {
             user,
             device,
             headers,
+            record: record.as_ref().map(|(record, position)| (&**record, *position)),
             read_from: self.read_from,
         };
         self.opening.open(&shown, sealed, &self.events.roster().expect("signed as it must be"))
@@ -221,75 +309,80 @@ impl Scene {
 
 #[test]
 fn p7_a_member_reads_what_was_sealed_also_again() {
-    let mut scene = Scene::new();
-    let (one, two) = (scene.say("one", 5), scene.say("two", 6));
-    assert_eq!(scene.read(&two), Ok(Bytes::from_static(b"two")));
-    assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")), "out of order");
-    assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")), "again, at the same place");
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let (one, two) = (scene.say("one", 5), scene.say("two", 6));
+        assert_eq!(scene.read(&two), Ok(Bytes::from_static(b"two")));
+        assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")), "out of order");
+        assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")), "again, at the same place");
+    }
 }
 
 #[test]
 fn what_was_opened_ahead_is_judged_as_if_it_were_not() {
-    let mut scene = Scene::new();
-    let messages = ["one", "two", "three"].map(|text| scene.say(text, 5));
-    let mut helper = scene.opening.copy_for_thread();
-    scene
-        .opening
-        .cache_decrypted_messages(messages.iter().filter_map(|one| helper.open(&one.sealed.ciphertext)).collect());
-    let [one, two, three] = messages;
-    assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")));
-    assert_eq!(scene.read(&Message { sequence: 9, ..one }), Err(Refusal::Replay));
-    assert_eq!(scene.read(&Message { headers: vec![], ..two }), Err(Refusal::Misbound));
-    let mut altered = three.sealed.ciphertext.to_vec();
-    altered[20] ^= 1;
-    assert!(helper.open(&altered).is_none());
-    let sealed = SealedBody { ciphertext: altered.into(), ..three.sealed.clone() };
-    let forged = Message { sealed, ..scene.say("", 5) };
-    assert_eq!(scene.read(&forged), Err(Refusal::Forged));
-    assert_eq!(scene.read(&three), Ok(Bytes::from_static(b"three")));
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let messages = ["one", "two", "three"].map(|text| scene.say(text, 5));
+        let mut helper = scene.opening.copy_for_thread();
+        scene
+            .opening
+            .cache_decrypted_messages(messages.iter().filter_map(|one| helper.open(&one.sealed.ciphertext)).collect());
+        let [one, two, three] = messages;
+        assert_eq!(scene.read(&one), Ok(Bytes::from_static(b"one")));
+        assert_eq!(scene.read(&Message { sequence: 9, ..one }), Err(Refusal::Replay));
+        assert_eq!(scene.read(&Message { headers: vec![], ..two }), Err(Refusal::Misbound));
+        let mut altered = three.sealed.ciphertext.to_vec();
+        altered[20] ^= 1;
+        assert!(helper.open(&altered).is_none());
+        let sealed = SealedBody { ciphertext: altered.into(), ..three.sealed.clone() };
+        let forged = Message { sealed, ..scene.say("", 5) };
+        assert_eq!(scene.read(&forged), Err(Refusal::Forged));
+        assert_eq!(scene.read(&three), Ok(Bytes::from_static(b"three")));
+    }
 }
 
 #[test]
 fn p7_what_nodes_change_is_refused_by_name() {
-    let mut scene = Scene::new();
-    let bob = identity("bob");
-    let altered = |scene: &mut Scene, change: &dyn Fn(&mut Message)| {
-        let mut message = scene.say("secret", 5);
-        change(&mut message);
-        scene.read(&message).expect_err("it was altered")
-    };
-    let flip = |message: &mut Message| {
-        let mut bytes = message.sealed.ciphertext.to_vec();
-        *bytes.last_mut().expect("bytes") ^= 1;
-        message.sealed.ciphertext = bytes.into();
-    };
-    assert_eq!(altered(&mut scene, &flip), Refusal::Forged);
-    assert_eq!(altered(&mut scene, &|message| message.headers[0].value = "de".into()), Refusal::Misbound);
-    assert_eq!(altered(&mut scene, &|message| message.user = "bob".into()), Refusal::BadCert, "another sender");
-    assert_eq!(altered(&mut scene, &|message| message.device = bob.device_id().0.to_vec()), Refusal::BadCert);
-    assert_eq!(altered(&mut scene, &|message| message.sealed.epoch = 1), Refusal::BadCert);
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let bob = identity("bob");
+        let altered = |scene: &mut Scene, change: &dyn Fn(&mut Message)| {
+            let mut message = scene.say("secret", 5);
+            change(&mut message);
+            scene.read(&message).expect_err("it was altered")
+        };
+        let flip = |message: &mut Message| {
+            let mut bytes = message.sealed.ciphertext.to_vec();
+            *bytes.last_mut().expect("bytes") ^= 1;
+            message.sealed.ciphertext = bytes.into();
+        };
+        assert_eq!(altered(&mut scene, &flip), Refusal::Forged);
+        assert_eq!(altered(&mut scene, &|message| message.headers[0].value = "de".into()), Refusal::Misbound);
+        assert_eq!(altered(&mut scene, &|message| message.user = "bob".into()), Refusal::BadCert, "another sender");
+        assert_eq!(altered(&mut scene, &|message| message.device = bob.device_id().0.to_vec()), Refusal::BadCert);
+        assert_eq!(altered(&mut scene, &|message| message.sealed.epoch = 1), Refusal::BadCert);
+    }
 }
 
 #[test]
 fn p7_a_message_that_is_stored_again_elsewhere_is_a_replay() {
-    let mut scene = Scene::new();
-    let mut message = scene.say("pay 10", 5);
-    scene.read(&message).expect("the first time");
-    message.sequence = 9;
-    assert_eq!(scene.read(&message), Err(Refusal::Replay));
-    message.sequence = 5;
-    scene.read(&message).expect("it still opens at its place");
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let mut message = scene.say("pay 10", 5);
+        scene.read(&message).expect("the first time");
+        message.sequence = 9;
+        assert_eq!(scene.read(&message), Err(Refusal::Replay));
+        message.sequence = 5;
+        scene.read(&message).expect("it still opens at its place");
+    }
 }
 
 #[test]
 fn a_store_that_was_set_back_is_noticed_by_readers() {
-    let mut scene = Scene::new();
-    let copy = serde_json::to_vec(&scene.sealing).expect("a record");
-    let first = scene.say("one", 5);
-    scene.read(&first).expect("the first");
-    scene.sealing = serde_json::from_slice(&copy).expect("the earlier record");
-    let second = scene.say("two", 6);
-    assert_eq!(scene.read(&second), Err(Refusal::Rollback));
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let copy = serde_json::to_vec(&scene.sealing).expect("a record");
+        let first = scene.say("one", 5);
+        scene.read(&first).expect("the first");
+        scene.sealing = serde_json::from_slice(&copy).expect("the earlier record");
+        let second = scene.say("two", 6);
+        assert_eq!(scene.read(&second), Err(Refusal::Rollback));
+    }
 }
 
 #[test]
@@ -299,7 +392,7 @@ fn p7_who_was_removed_is_not_heard_and_their_keys_are_not_used() {
     let roster = scene.events.roster().expect("signed");
     let mut his = OutboundSession::new(&bob, CLUSTER, ROOM, &roster, NOW);
     let key = opening(&bob, &his.key()).expect("bob's own");
-    let sealed = his.seal(&bob.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
+    let sealed = seal_single(&mut his, &bob.device_name(), "hi");
     scene.events.remove(&alice, &bob);
     let (device, roster) = (bob.device_id().0, scene.events.roster().expect("signed"));
     let mut key = key;
@@ -312,11 +405,13 @@ fn p7_who_was_removed_is_not_heard_and_their_keys_are_not_used() {
                 user: "bob",
                 device: &device,
                 headers: &[],
+                record: None,
                 read_from: 0,
             },
             &sealed,
             &roster,
         )
+        .map(|plaintext| plaintext.body)
     };
     assert_eq!(read(3), Ok(Bytes::from_static(b"hi")), "while bob was a member");
     assert_eq!(read(5), Err(Refusal::BadCert), "the removal begins another key generation");
@@ -345,20 +440,20 @@ fn p7_an_epoch_that_begins_without_an_event_holds_from_its_place_on() {
 #[test]
 fn p7_a_long_body_stands_beside_its_key_and_cannot_be_swapped() {
     let mut scene = Scene::new();
-    let (author, platform) = (scene.author(), crate::transport::platform::test_platform());
     let long = Bytes::from(vec![b'x'; 2 << 10]);
     let other = Bytes::from(vec![b'y'; 2 << 10]);
-    let mut seal = |body: &Bytes| {
-        let body = SplitBody::of(&platform, body.clone());
-        scene.sealing.seal(&author, ROOM, &[], body, NOW)
+    let mut attach = |body: &[u8], key: [u8; 32]| {
+        let attached = ChaCha20Poly1305::new_from_slice(&key).unwrap().encrypt(&Nonce::default(), body).unwrap();
+        let attached_hash = sha256(&attached).to_vec().into();
+        let content = SealedContent { attached_key: key.to_vec().into(), attached_hash, ..scene.bare_content() };
+        SealedBody { attached: attached.into(), ..scene.sealing.encrypt(&content) }
     };
-    let (first, second, short) = (seal(&long), seal(&other), seal(&long.slice(1..)));
-    assert!(first.ciphertext.len() < 1_000 && short.attached.is_empty(), "Megolm covers only the key");
-    let (user, device) = (author.user.clone(), author.device_id.to_vec());
-    let mut read = |sequence, sealed| {
-        let (user, device) = (user.clone(), device.clone());
-        scene.read(&Message { sequence, user, device, headers: vec![], sealed })
-    };
+    let first = attach(&long, [1; 32]);
+    let second = attach(&other, [2; 32]);
+    let content = SealedContent { body: long.slice(1..), ..scene.bare_content() };
+    let short = scene.sealing.encrypt(&content);
+
+    let mut read = |sequence, sealed| scene.read(&scene.shown(sequence, headers(), sealed));
     let swapped = SealedBody { attached: second.attached.clone(), ..first.clone() };
     let stripped = SealedBody { attached: Bytes::new(), ..first.clone() };
     assert_eq!((read(5, swapped), read(5, stripped)), (Err(Refusal::Misbound), Err(Refusal::Misbound)));
@@ -400,7 +495,7 @@ fn a_reader_who_publishes_is_a_ghost() {
     let roster = events.roster().expect("signed");
     let mut sealing = OutboundSession::new(&carol, CLUSTER, ROOM, &roster, NOW);
     let mut key = opening(&carol, &sealing.key()).expect("her own");
-    let sealed = sealing.seal(&carol.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
+    let sealed = seal_single(&mut sealing, &carol.device_name(), "hi");
     let device = carol.device_id().0;
     let shown = ReportedMessage {
         room: ROOM,
@@ -409,6 +504,7 @@ fn a_reader_who_publishes_is_a_ghost() {
         user: "carol",
         device: &device,
         headers: &[],
+        record: None,
         read_from: 0,
     };
     assert_eq!(key.open(&shown, &sealed, &roster), Err(Refusal::GhostSender));
@@ -438,19 +534,20 @@ fn p7_a_change_of_members_that_is_hidden_from_somebody_is_noticed() {
 
 #[test]
 fn p7_a_message_that_is_kept_from_a_member_is_noticed_with_the_next_one() {
-    let mut scene = Scene::new();
-    let (one, two) = (scene.say("one", 5), scene.say("two", 6));
-    scene.sealing.stored = Some((SessionPlace { index: 1, position: 0 }, 6));
-    let three = scene.say("three", 7);
-    scene.read(&one).expect("the first");
-    let moved = Message { sequence: 6, sealed: three.sealed.clone(), ..scene.say("", 6) };
-    assert_eq!(scene.read(&moved), Err(Refusal::Forked), "in the place of the second");
-    assert_eq!(scene.read(&three), Err(Refusal::Forked), "something else stands where the second was");
-    scene.read_from = 7;
-    scene.read(&three).expect("a reader who begins here has nothing to compare");
-    scene.read_from = 0;
-    scene.read(&two).expect("the second arrives late");
-    scene.read(&three).expect("nothing is missing now");
+    for mut scene in FORMATS.map(Scene::with_format) {
+        let (one, two) = (scene.say("one", 5), scene.say("two", 6));
+        scene.sealing.stored = Some((SessionPlace { index: 1, position: 0 }, 6));
+        let three = scene.say("three", 7);
+        scene.read(&one).expect("the first");
+        let moved = Message { sequence: 6, sealed: three.sealed.clone(), ..scene.say("", 6) };
+        assert_eq!(scene.read(&moved), Err(Refusal::Forked), "in the place of the second");
+        assert_eq!(scene.read(&three), Err(Refusal::Forked), "something else stands where the second was");
+        scene.read_from = 7;
+        scene.read(&three).expect("a reader who begins here has nothing to compare");
+        scene.read_from = 0;
+        scene.read(&two).expect("the second arrives late");
+        scene.read(&three).expect("nothing is missing now");
+    }
 }
 
 #[test]
@@ -468,9 +565,8 @@ fn p7_a_key_is_taken_from_a_letter_only() {
     let mut scene = Scene::new();
     let (alice, content) = (identity("alice"), device_letter::Content::SessionKey(scene.sealing.key()));
     let letter = DeviceLetter { from: Some(alice.device_name()), content: Some(content), ..DeviceLetter::default() };
-    let Message { sequence, user, device, headers, sealed } = scene.say("x", 5);
-    let ciphertext = scene.sealing.seal_anything(&letter.encode_to_vec());
-    let message = Message { sequence, user, device, headers, sealed: SealedBody { ciphertext, ..sealed } };
+    let mut message = scene.say("x", 5);
+    message.sealed.ciphertext = scene.sealing.seal_anything(&letter.encode_to_vec());
     assert_eq!(scene.read(&message), Err(Refusal::Misbound), "a letter in a message is neither");
 }
 

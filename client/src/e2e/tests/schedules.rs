@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use unibus_host::files::Identity;
 use unibus_proto::v1::{RoomRole, SealedBody};
 
-use super::{CLUSTER, Events, NOW, ROOM, identity, opening};
+use super::{CLUSTER, Events, NOW, ROOM, identity, opening, seal_single};
 use crate::e2e::Refusal;
 use crate::e2e::messages::inbound::{InboundSession, ReportedMessage};
 use crate::e2e::messages::outbound::OutboundSession;
@@ -123,7 +123,7 @@ impl World {
                 self.letters[*member].push((sealing.id(), key));
             }
         }
-        let sealed = sealing.seal(&person.device_name(), ROOM, &[], Bytes::from_static(b"hi"), NOW);
+        let sealed = seal_single(&mut sealing, &person.device_name(), "hi");
         // The roster's events stand at even places.
         let sequence = self.events.next_sequence() - 1;
         (0..PEOPLE.len())
@@ -148,9 +148,10 @@ impl World {
             user: PEOPLE[said.by],
             device: &device,
             headers: &[],
+            record: None,
             read_from: 0,
         };
-        key.open(&shown, &said.sealed, &roster)
+        key.open(&shown, &said.sealed, &roster).map(|plaintext| plaintext.body)
     }
 }
 

@@ -326,6 +326,7 @@ fn stored(request: &PublishRequest, number: u64, message: &OutgoingMessage) -> S
         original: None,
         headers: message.headers.clone(),
         body: message.body.clone(),
+        id: String::new(),
     }
 }
 

@@ -38,7 +38,7 @@ fn purge(before_sequence: u64) -> Command {
 }
 
 fn erase(user: &str, sequence: u64) -> Command {
-    Command::MessageErase(MessageErase { room_id: room_id(ROOM).to_bytes(), user: user.into(), sequence })
+    Command::MessageErase(MessageErase { room_id: room_id(ROOM).to_bytes(), user: user.into(), sequence, stored_ms: 0 })
 }
 
 fn at(sequence: u64) -> Vec<RoomSequence> {
@@ -168,7 +168,12 @@ fn below_level_13_an_erased_job_is_no_dead_letter_and_is_due_at_once() {
 
     let room = room_id(consumers::ROOM);
     for sequence in 1..=3 {
-        log.answer(Command::MessageErase(MessageErase { room_id: room.to_bytes(), user: "alice".into(), sequence }));
+        log.answer(Command::MessageErase(MessageErase {
+            room_id: room.to_bytes(),
+            user: "alice".into(),
+            sequence,
+            stored_ms: 0,
+        }));
     }
 
     let dead = log.machine.dead_messages(room, &"alice".parse().unwrap(), &"work".parse().unwrap());

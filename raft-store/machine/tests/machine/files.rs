@@ -158,6 +158,7 @@ fn erasing_a_file_frees_its_parts() {
         room_id: room_id(ROOM).to_bytes(),
         user: "alice".into(),
         sequence,
+        stored_ms: 0,
     }));
 
     assert_eq!(entries(&log), &kept | &[sequence].into());

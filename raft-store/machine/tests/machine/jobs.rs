@@ -141,6 +141,7 @@ impl Queue {
             room_id: room_id(ROOM).to_bytes(),
             user: "alice".into(),
             sequence,
+            stored_ms: 0,
         }));
     }
 

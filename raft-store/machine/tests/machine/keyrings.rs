@@ -83,6 +83,7 @@ impl Scene {
             recovered_ms: self.log.machine.group_row().recovered_ms,
             audience_hash: derive::<32>(audience).to_vec().into(),
             is_for_state: false,
+            is_for_names: false,
         };
         let signed = Signed::sign(
             CLUSTER,

@@ -226,6 +226,7 @@ mod tests {
             bytes: vec![0; bytes].into(),
             committed: None,
             expires_ms: 0,
+            has_runs: false,
         })
     }
 
