@@ -96,7 +96,9 @@ pub fn roster_event() -> RosterEvent {
         invitation: None,
         returning_key: Default::default(),
         ended_devices: Vec::new(),
-        id_window_ms: None, hides_ids: false }
+        id_window_ms: None,
+        hides_ids: false,
+    }
 }
 
 pub fn claims() -> TokenClaims {
@@ -584,7 +586,8 @@ pub fn room_row() -> row::RoomRow {
         members: 7,
         admins: 8,
         ..row::RoomRow::default()
-    }, ..Default::default() }
+    }
+}
 
 pub fn span_row() -> row::SpanRow {
     row::SpanRow {
@@ -601,7 +604,8 @@ pub fn span_row() -> row::SpanRow {
 pub fn retained_room_row() -> row::RoomRow {
     let policy = RoomPolicy { retention: Some(RETENTION), ..POLICY };
     let (oldest, newest) = (Some(span_row()), Some(row::SpanRow { first_sequence: 3, ..span_row() }));
-    row::RoomRow { policy: Some(policy), oldest, newest, retention_due_ms: AT, ..room_row() }, ..Default::default() }
+    row::RoomRow { policy: Some(policy), oldest, newest, retention_due_ms: AT, ..room_row() }
+}
 
 pub fn producer_row() -> row::ProducerRow {
     let (opened_ms, used_ms) = (AT, AT + 1);
@@ -639,7 +643,9 @@ pub fn stored_message() -> StoredMessage {
         number: 2,
         headers: headers(),
         body: Bytes::from_static(b"hello"),
-        original: None, id: String::new() }
+        original: None,
+        id: String::new(),
+    }
 }
 
 pub fn delivery(entry: delivery::Entry) -> Delivery {
