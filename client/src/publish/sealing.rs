@@ -30,6 +30,8 @@ const SEAL_BATCH_SIZE: usize = RUN_MESSAGES_MAX;
 /// Maximum size of the plaintexts of a run with several messages. The record has their headers twice, so it is then within its
 /// limit. The signature is a small part of that much work.
 const RUN_PLAINTEXT_BYTES_MAX: usize = (RUN_BYTES_MAX - RUN_HEAD_BYTES_MAX) / 2;
+/// What a message counts in a run beyond its size, and each of its headers again. It covers salts, tags and hashed values.
+const FRAMING_BYTES: usize = 32;
 /// Round-trip time up to which the messages of requests are paced. A longer wait would cost more than the signatures of
 /// a full run.
 const PACED_ROUND_TRIP_MAX: Duration = Duration::from_millis(2);
@@ -188,7 +190,7 @@ impl SealingTask {
             && let Some(message) = self.next_message()
         {
             let next = &message.plaintext;
-            bytes += next.size();
+            bytes += next.size() + (1 + next.message.headers.len()) * FRAMING_BYTES;
             // A record has one time to live, and the nodes count the message of a file with its parts.
             let joins = messages.first().map(|first| &first.plaintext).is_none_or(|first| {
                 bytes <= RUN_PLAINTEXT_BYTES_MAX && first.ttl == next.ttl && first.upload.or(next.upload).is_none()
