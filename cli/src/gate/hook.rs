@@ -16,6 +16,7 @@ use serde_json::json;
 use unibus_client::{Message, in_same_trace};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::BODY_BYTES_MAX;
+use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Header, RoomRetention};
 
@@ -250,16 +251,22 @@ impl DeliveryVerifier<'_> {
         }
     }
 
-    /// Returns the idempotency key of a delivery, or `None` if the delivery is not deduplicated. The key contains an
-    /// HMAC of the body, because nodes could guess the body from a plain hash.
+    /// Returns the idempotency key of a delivery, or `None` if the delivery is not deduplicated.
+    ///
+    /// Readers get the key as the message's id. The HMAC of the body is a forge's signature, with which they could replay
+    /// the delivery, so the key has only its hash.
     fn key(&self, rule: Deduplicate, headers: &HeaderMap, body: &[u8]) -> Option<String> {
-        let signature = || hex::encode(self.secret.sign(body));
+        self.key_with(rule, headers, || hex::encode(sha256(self.secret.sign(body).as_ref())))
+    }
+
+    /// Like [`key`](Self::key), where `digest` returns the text that stands for the body.
+    fn key_with(&self, rule: Deduplicate, headers: &HeaderMap, digest: impl FnOnce() -> String) -> Option<String> {
         match (rule, self.id(headers)) {
-            (Deduplicate::IdAndBody, Some(id)) => Some(format!("{id} {}", signature())),
+            (Deduplicate::IdAndBody, Some(id)) => Some(format!("{id} {}", digest())),
             (Deduplicate::Id, Some(id)) => Some(id),
-            (Deduplicate::Body, _) => Some(signature()),
+            (Deduplicate::Body, _) => Some(digest()),
             // A forge always sends an id, so a delivery without one is a replay.
-            (_, None) => matches!(self.kind, Kind::Github | Kind::Forgejo).then(signature),
+            (_, None) => matches!(self.kind, Kind::Github | Kind::Forgejo).then(digest),
         }
     }
 }
@@ -356,15 +363,14 @@ async fn read_verified_delivery(gate: &Gate, name: &str, request: Request) -> Re
     let payload = sender.payload(headers, &held.bytes);
 
     let via = hook.via();
-    let key_under = |secret| {
-        let key = DeliveryVerifier { kind: hook.kind, secret }.key(hook.deduplicate, headers, &payload.body);
-        key.map(|key| scope_key_to_token(&via, &key))
-    };
+    let scope = |key: String| scope_key_to_token(&via, &key);
     // Other gates share the hook's secret, and the device's secret outlasts a change of it.
     let own = derive_device_secret(gate);
-    let alias = key_under(&own).filter(|_| hook.deduplicate != Deduplicate::Id);
+    let alias = sender.key_with(hook.deduplicate, headers, || hex::encode(own.sign(&payload.body)));
+    let alias = alias.map(scope).filter(|_| hook.deduplicate != Deduplicate::Id);
     let alias = alias.map(|alias| hex::encode(own.sign(alias.as_bytes()))).unwrap_or_default();
-    let key = key_under(secret).map(|name| IdempotencyKey { name, alias, keeps_first: true });
+    let key = sender.key(hook.deduplicate, headers, &payload.body).map(scope);
+    let key = key.map(|name| IdempotencyKey { name, alias, keeps_first: true });
     let event = first_header(
         headers,
         &["x-github-event", "x-forgejo-event", "x-gitea-event", "x-gitlab-event", "x-drone-event"],
@@ -503,6 +509,19 @@ mod tests {
             assert_eq!(key("1", b"a") == key("1", b"b"), merges_bodies, "{rule:?}");
         }
         assert_eq!(sender.key(Deduplicate::IdAndBody, &HeaderMap::new(), b"a"), None);
+    }
+
+    #[test]
+    fn a_key_does_not_reveal_the_signature() {
+        let secret = Secret::from("It's a Secret to Everybody");
+        let sender = DeliveryVerifier { kind: Kind::Github, secret: &secret };
+
+        for rule in [Deduplicate::IdAndBody, Deduplicate::Body, Deduplicate::Id] {
+            for headers in [header_map(&[("x-github-delivery", "1".into())]), HeaderMap::new()] {
+                let key = sender.key(rule, &headers, b"a").unwrap();
+                assert!(!key.contains(&hex::encode(secret.sign(b"a"))), "{rule:?}: {key}");
+            }
+        }
     }
 
     /// The example of GitHub's documentation.
