@@ -27,10 +27,11 @@ char *unibus_publish(unibus_client *client, const char *subject, const uint8_t *
 /* Listens to a room, or to a filter such as "ops.>". `from` is "latest", "earliest" or a sequence. */
 unibus_subscription *unibus_subscribe(unibus_client *client, const char *filter, const char *from, char **error);
 
-/* Waits up to `wait_ms` for the next message; NULL if none came. {"subject", "sequence", "time_ms", "user",
+/* Waits up to `wait_ms` for the next message; NULL if none came. {"subject", "sequence", "time_ms", "user", "id",
  * "device", "headers": [[name, value]], "body": base64}; with "refused" and no body if a message of an encrypted room
  * cannot be read or verified. A file has "file": {"name", "size"} and no body; the call `get_file` of unibus_submit
- * fetches its content. {"caught_up": true} comes once, after all messages that were stored before. */
+ * fetches its content. "id" is the id that the user gave the message, or null. {"caught_up": true} comes once, after
+ * all messages that were stored before. */
 char *unibus_next(unibus_subscription *subscription, uint32_t wait_ms);
 
 void unibus_free(char *text);

@@ -36,7 +36,7 @@ def seconds(request: Fields, name: str) -> Any:
 
 
 def describe(message: unibus.Message) -> Fields:
-    fields = {name: getattr(message, name) for name in ("subject", "sequence", "position", "user", "headers")}
+    fields = {name: getattr(message, name) for name in ("subject", "sequence", "position", "user", "id", "headers")}
     if message.file:
         fields["file"] = asdict(message.file)
     try:

@@ -110,6 +110,7 @@ impl UnibusSubscription {
                         "sequence": message.sequence.0,
                         "time_ms": message.time_ms,
                         "user": &*message.user,
+                        "id": message.id,
                         "device": message.device.to_string(),
                         "headers": headers,
                     });

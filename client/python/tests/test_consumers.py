@@ -149,7 +149,7 @@ def test_a_program_creates_a_work_queue_with_retention_and_a_limit_of_unacknowle
         assert [job.body for job in batch] == [b"a", b"b"]
 
 
-def test_an_exception_fails_the_open_jobs_of_a_batch_with_its_type_only(room: Room) -> None:
+def test_an_exception_fails_the_open_jobs_of_a_batch_with_its_type_and_text(room: Room) -> None:
     room.publish("job")
     consumer = room.consumer("w", deliveries_max=1)
 
@@ -157,7 +157,7 @@ def test_an_exception_fails_the_open_jobs_of_a_batch_with_its_type_only(room: Ro
         raise KeyError("secret")
 
     wait_until(lambda: consumer.backlog().dead)
-    assert [dead.reason for dead in consumer.dead_letters()] == ["KeyError"]
+    assert [dead.reason for dead in consumer.dead_letters()] == ["KeyError: 'secret'"]
 
 
 def test_an_interrupted_or_closed_batch_is_released_without_counting_a_delivery(plain: Room) -> None:
@@ -275,7 +275,7 @@ async def test_a_failed_service_raises_from_call(cluster: object) -> None:
         stop.set()
         await serving
 
-    assert (answer.body, answer.headers["unit"], raised.value.reason) == (b"42", "EUR", "KeyError")
+    assert (answer.body, answer.headers["unit"], raised.value.reason) == (b"42", "EUR", "KeyError: b'other'")
 
 
 def test_all_values_of_a_repeated_header_are_readable(plain: Room) -> None:

@@ -166,7 +166,7 @@ def test_a_group_of_one_kind_of_verdict_counts_as_that_verdict(plain: Room) -> N
     errors = {
         b"dead": group("", [unibus.DeadLetter("first"), group("", [unibus.DeadLetter("second")])]),
         b"retry": group("", [unibus.RetryIn(0, "soon"), unibus.RetryIn(0.1, "later")]),
-        b"mixed": group("", [unibus.DeadLetter("no use"), KeyError("secret")]),
+        b"mixed": group("both", [unibus.DeadLetter("no use"), KeyError("secret")]),
     }
 
     def handle(job: unibus.Job) -> None:
@@ -178,7 +178,7 @@ def test_a_group_of_one_kind_of_verdict_counts_as_that_verdict(plain: Room) -> N
     consumer.run(handle, until_empty=True)
 
     found = [(dead.reason, dead.deliveries) for dead in consumer.dead_letters()]
-    assert found == [("first", 1), ("later", 2), ("ExceptionGroup", 2)]
+    assert found == [("first", 1), ("later", 2), ("ExceptionGroup: both (2 sub-exceptions)", 2)]
 
 
 def test_a_huge_reason_is_cut(plain: Room) -> None:

@@ -99,8 +99,8 @@ function describeRoom({ subject, encrypted }: Room): object {
 }
 
 function describeMessage(message: Message): object {
-  const { subject, sequence, position, user, headers, file } = message;
-  const fields = { subject, sequence, position, user, headers, file };
+  const { subject, sequence, position, user, id, headers, file } = message;
+  const fields = { subject, sequence, position, user, id, headers, file };
   try {
     return { ...fields, body: message.body.toString("base64") };
   } catch (error) {

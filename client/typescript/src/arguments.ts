@@ -8,7 +8,7 @@ import { invalid, type UnibusError } from "./errors.js";
 /** The content of a message. A string is encoded as UTF-8. */
 export type Body = string | Uint8Array;
 
-/** Headers as an object, or as pairs if a name is repeated. Nodes can read headers, even in an encrypted room. */
+/** Headers as an object, or as pairs if a name is repeated. */
 export type HeadersInit = Readonly<Record<string, string>> | Iterable<readonly [string, string]>;
 
 /** The place at which reading begins: either end of a room, a sequence number or a time. */

@@ -7,7 +7,7 @@ import { Job, type Respond } from "./message.js";
 import { abortable } from "./signals.js";
 
 export interface DeadLetterOptions extends Abortable {
-  /** Nodes can read the reason, so keep the content of messages out of it. */
+  /** The text that a dead letter shows. */
   reason?: string | undefined;
 }
 

@@ -47,7 +47,7 @@ export class UnibusError extends Error {
   }
 }
 
-/** A handler throws this to give its job up. Nodes can read the reason, so keep the content of messages out of it. */
+/** A handler throws this to give its job up. */
 export class DeadLetter extends Error {
   override name = "DeadLetter";
 }
@@ -55,7 +55,7 @@ export class DeadLetter extends Error {
 /** The error of `Room.call` if the service's handler has failed. The handler may have done a part of its work. */
 export class ServiceError extends Error {
   override name = "ServiceError";
-  /** The service's description of the failure, which is usually the type of its error. */
+  /** The service's description of the failure, such as `RangeError: bad invoice 7`. */
   readonly reason: string;
 
   constructor(subject: string, reason: string) {

@@ -22,7 +22,7 @@ const REASON_LENGTH_MAX = 1000;
 /** Handlers that never wait follow each other for this many milliseconds, and then the event loop gets a turn. */
 const TIME_SLICE_MS = 2;
 
-/** A handler throws this to choose the delay of its job's retry. The delivery counts, and nodes can read the reason. */
+/** A handler throws this to choose the delay of its job's retry. The delivery counts. */
 export class RetryIn extends Error {
   override name = "RetryIn";
   /** Milliseconds before the next delivery. */
@@ -96,9 +96,16 @@ export function shortReason(reason: string): string {
   return reason.slice(0, REASON_LENGTH_MAX).toWellFormed();
 }
 
-/** Nodes and requesters learn only the type of an error, because its text may quote an encrypted message. */
+/** Returns the text of whatever a handler has thrown, or an empty one if it has none. */
+function textOf(error: unknown): string {
+  const text = typeof error === "object" && error !== null && "message" in error ? error.message : error;
+  return typeof text === "string" ? text : "";
+}
+
+/** The reason is the type of the error and its text, such as `RangeError: bad invoice 7`. */
 function verdict(error: unknown): Verdict {
-  return { outcome: "failed", reason: shortReason(typeName(error)) };
+  const text = textOf(error);
+  return { outcome: "failed", reason: shortReason(text ? `${typeName(error)}: ${text}` : typeName(error)) };
 }
 
 /** @internal */

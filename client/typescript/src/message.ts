@@ -20,6 +20,7 @@ export interface Described {
   position?: string;
   time_ms: number;
   user: string;
+  id?: string | undefined;
   encrypted: boolean;
   headers: [string, string][];
   file?: FileInfo;
@@ -60,6 +61,11 @@ export class Message {
   readonly time: Date;
   /** The user who published the message. */
   readonly user: string;
+  /**
+   * The id that the sender gave. Users choose ids independently, so a key for another system is the pair of `user` and
+   * `id`. The messages of a signed room have none.
+   */
+  readonly id: string | undefined;
   /** The file that the message stands for, which `Room.getFile` fetches. */
   readonly file: FileInfo | undefined;
   /** The reason why the message cannot be read. `body` and `text` throw it. */
@@ -80,6 +86,7 @@ export class Message {
     this.position = described.position;
     this.time = new Date(described.time_ms);
     this.user = described.user;
+    this.id = described.id;
     this.file = described.file;
     this.error = failure && new UnibusError(failure);
     this.#described = described;

@@ -12,7 +12,7 @@ const KINDS = { send: SpanKind.PRODUCER, process: SpanKind.CONSUMER, request: Sp
 const OPERATION_TYPES = { send: "send", process: "process", request: "send", serve: "process" };
 const SEQUENCE = "messaging.unibus.message.sequence";
 
-// All SDKs use W3C's format, whichever propagator the program has chosen. Baggage stays out: nodes can read headers.
+// All SDKs use W3C's format, whichever propagator the program has chosen. Baggage stays out.
 const TRACEPARENT = /^00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})$/;
 
 /** Returns the value for the option `tracing` of `connect`. The default provider is the global one. */

@@ -10,7 +10,7 @@ check("a failed service is an error of the call", async () => {
   const room = await newRoom({ stored: false }, own);
   await startService(room, () => Promise.reject(new RangeError("door code")));
 
-  await assert.rejects(room.call("x", { timeout: TIMEOUT_MS }), { name: "ServiceError", reason: "RangeError" });
+  await assert.rejects(room.call("x", { timeout: TIMEOUT_MS }), { name: "ServiceError", reason: /^RangeError: / });
 });
 
 check("the body of a file is its content or an error, whatever the program has checked", async () => {

@@ -97,7 +97,7 @@ check("a job that exceeds the buffer for tasks arrives whole", async () => {
   assert.deepEqual(await leftJobs(room), texts);
 });
 
-check("a handler that throws is retried, and the nodes learn only the error's type", async () => {
+check("a handler that throws is retried, and its dead letter has the error's type and text", async () => {
   const room = await newRoom();
   await room.publish("door code");
   await room.publish("hopeless");
@@ -116,8 +116,7 @@ check("a handler that throws is retried, and the nodes learn only the error's ty
 
   assert.deepEqual(logged.sort(), ["door code 1", "door code 2", "no use \ud800"]);
   const dead = await ctl("consumer", "dead", "list", room.subject, "w");
-  assert.match(dead, /RangeError[^]*no use/);
-  assert.doesNotMatch(dead, /door code/);
+  assert.match(dead, /RangeError: door code 2[^]*no use/);
 });
 
 check("a handler that hangs is aborted, and its late result acknowledges nothing", async () => {
@@ -252,7 +251,7 @@ check("a callback that throws ends its worker with that error", async () => {
   await assert.rejects(room.consumer("w").run(thrower("handler"), { onError: thrower("logger") }), /logger/);
 });
 
-check("a service answers, and tells a requester only the type of its failure", async () => {
+check("a service answers, and tells a requester the type and text of its failure", async () => {
   const room = await newRoom({ stored: false });
   assert.equal((await failure(room.call("nobody", { timeout: 500 }))).happened, "none");
   const stop = new AbortController();
@@ -269,8 +268,8 @@ check("a service answers, and tells a requester only the type of its failure", a
   );
   await ready.opened;
 
-  const message = `request to ${room.subject}: the service has failed: SyntaxError`;
-  await assert.rejects(room.call("door code"), { name: "ServiceError", reason: "SyntaxError", message });
+  const message = `request to ${room.subject}: the service has failed: SyntaxError: door code`;
+  await assert.rejects(room.call("door code"), { name: "ServiceError", reason: "SyntaxError: door code", message });
   await assert.rejects(room.call("nothing"), { name: "ServiceError" });
   const reply = await room.call("hello");
   stop.abort();

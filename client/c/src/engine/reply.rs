@@ -167,6 +167,8 @@ pub struct MessageInfo<'a> {
     sequence: u64,
     time_ms: u64,
     user: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    id: Option<&'a str>,
     encrypted: bool,
     headers: Vec<[&'a str; 2]>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -186,6 +188,7 @@ impl<'a> MessageInfo<'a> {
             sequence: message.sequence.0,
             time_ms: message.time_ms,
             user: &message.user,
+            id: message.id.as_deref(),
             encrypted,
             headers: message.headers.iter().map(|header| [&*header.name, &*header.value]).collect(),
             position: None,

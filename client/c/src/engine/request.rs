@@ -236,7 +236,7 @@ pub struct Part {
 pub struct Settle {
     pub task: u64,
     pub outcome: Outcome,
-    /// The reason why the handler failed. For a job, the nodes can read this text.
+    /// The reason why the handler failed.
     #[serde(default)]
     pub reason: String,
     /// Replaces the consumer's retry delay for a job that has failed.

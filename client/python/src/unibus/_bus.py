@@ -406,7 +406,7 @@ class Room:
 
         A handler that is a generator streams its answer: `call_in_parts` gets each yielded part, and `call` their sum.
 
-        If the handler raises, the requester learns only the exception's type. After `timeout` the request fails, and
+        If the handler raises, the requester gets the exception's type and text. After `timeout` the request fails, and
         the handler is cancelled unless it runs in a thread. A service stops as `Consumer.run` does.
 
         With `direct`, consecutive requests skip the search for a free replier. If this process crashes, such a request

@@ -259,14 +259,14 @@ class Batch(JobSequence, Resource):
     async def retry(
         self, jobs: Jobs = ..., reason: str = "the worker asked for a retry", delay: float | None = None
     ) -> None:
-        """Has jobs delivered again after `delay`, by default the consumer's. The nodes can read the reason."""
+        """Has jobs delivered again after `delay`, by default the consumer's."""
         outcome = outcome_of(RetryIn(delay or 0, reason))
         if delay is None:
             del outcome["delay_ms"]
         await self._settle(jobs, outcome)
 
     async def dead_letter(self, jobs: Jobs = ..., reason: str = "the worker gave the job up") -> None:
-        """Makes dead letters of jobs. The nodes can read the reason."""
+        """Makes dead letters of jobs."""
         await self._settle(jobs, outcome_of(DeadLetter(reason)))
 
     async def release(self, jobs: Jobs = ...) -> None:

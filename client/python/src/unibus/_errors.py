@@ -80,14 +80,14 @@ class ServiceError(Exception):
         super().__init__(subject, reason)
         self.subject = subject
         self.reason = reason
-        """The service's description of the failure, such as the name of an exception's type."""
+        """The service's description of the failure, such as `ValueError: bad invoice 7`."""
 
     def __str__(self) -> str:
         return f"request to {self.subject}: the service has failed: {self.reason}"
 
 
 class DeadLetter(Exception):
-    """Raised by a worker's handler to give its job up. The nodes can read the reason, also in an encrypted room."""
+    """Raised by a worker's handler to give its job up."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
@@ -96,7 +96,7 @@ class DeadLetter(Exception):
 class RetryIn(Exception):
     """Raised by a worker's handler to have its job delivered again after `seconds`, or after 7 days if that is sooner.
 
-    The delivery counts towards `deliveries_max`. The nodes can read the reason, also in an encrypted room.
+    The delivery counts towards `deliveries_max`.
     """
 
     def __init__(self, seconds: float, reason: str = "the handler asked for a retry") -> None:

@@ -40,13 +40,22 @@ def verdict_of(error: BaseException) -> DeadLetter | RetryIn | None:
     return error if isinstance(error, (DeadLetter, RetryIn)) else None
 
 
+def text_of(error: BaseException) -> str:
+    """Returns the beginning of an exception's text, in valid Unicode. It is empty if `__str__` fails."""
+    try:
+        return str(error)[:REASON_CHARS_MAX].encode(errors="replace").decode()
+    except Exception:  # noqa: BLE001
+        return ""
+
+
 def outcome_of(error: BaseException, is_job: bool = True) -> Fields:
     """Returns the fields that settle a failed task."""
     verdict = verdict_of(error) if is_job else None
     if verdict is None:
-        # The text of an error may quote an encrypted message.
-        return {"outcome": "failed", "reason": type(error).__name__}
-    reason = str(verdict)[:REASON_CHARS_MAX].encode(errors="replace").decode()
+        kind = type(error).__name__
+        text = text_of(error)
+        return {"outcome": "failed", "reason": f"{kind}: {text}" if text else kind}
+    reason = text_of(verdict)
     if isinstance(verdict, DeadLetter):
         return {"outcome": "dead", "reason": reason}
     return {"outcome": "failed", "reason": reason, "delay_ms": math.ceil(verdict.seconds * 1000)}

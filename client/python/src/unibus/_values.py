@@ -101,6 +101,7 @@ class Message:
         "error",
         "file",
         "headers",
+        "id",
         "position",
         "sequence",
         "subject",
@@ -114,6 +115,11 @@ class Message:
         self.position: str | None = fields.get("position")
         """The text to save for `messages(after=)`. Only the stored messages of subscriptions and workers have one."""
         self.user: str = fields["user"]
+        self.id: str | None = fields.get("id")
+        """The id that the sender gave. Users choose ids independently, so a key for another system is `(user, id)`.
+
+        The messages of a signed room have none.
+        """
         self.encrypted: bool = fields["encrypted"]
         """True if the message came from an encrypted room."""
         pairs = fields["headers"]

@@ -24,7 +24,7 @@ _KINDS = {
 }
 _OPERATION_TYPES = {"send": "send", "process": "process", "request": "send", "serve": "process"}
 _SEQUENCE = "messaging.unibus.message.sequence"
-# The global propagator would add baggage, which the nodes could read even in an encrypted room.
+# All SDKs pass on only W3C's trace context, whichever propagator the program has chosen.
 _PROPAGATOR = TraceContextTextMapPropagator()
 
 

@@ -34,8 +34,10 @@ _TEMPORARY_PATH_MAX = 48
 _SCRIPT = '"$@"; rm -rf -- "$0"'
 
 
-def _fields(subject: str, headers: Headers | None, user: str, sequence: int, file: File | None = None) -> Fields:
-    fields = {"subject": subject, "headers": pairs(headers), "user": user, "sequence": sequence}
+def _fields(
+    subject: str, headers: Headers | None, user: str, sequence: int, file: File | None = None, id: str | None = None
+) -> Fields:
+    fields = {"subject": subject, "headers": pairs(headers), "user": user, "sequence": sequence, "id": id}
     if file is not None:
         fields["file"] = {"name": file.name, "size": file.size}
     return fields | {"room_id": "", "encrypted": True, "time_ms": time.time_ns() // 1_000_000}
@@ -53,10 +55,11 @@ def message(
     user: str = "test",
     sequence: int = 1,
     file: File | None = None,
+    id: str | None = None,
 ) -> Message:
     """Returns a message or a request to pass to a handler. It needs neither a cluster nor the library."""
     content = to_bytes(body)
-    return Message(_fields(subject, headers, user, sequence, file), content, _loading(content, file))
+    return Message(_fields(subject, headers, user, sequence, file, id), content, _loading(content, file))
 
 
 def job(
@@ -67,11 +70,12 @@ def job(
     user: str = "test",
     sequence: int = 1,
     file: File | None = None,
+    id: str | None = None,
     deliveries: int = 1,
 ) -> Job:
     """Returns a job to pass to a worker's handler. With `file`, reading a body of another size raises."""
     content = to_bytes(body)
-    return Job(_fields(subject, headers, user, sequence, file), content, deliveries, _loading(content, file))
+    return Job(_fields(subject, headers, user, sequence, file, id), content, deliveries, _loading(content, file))
 
 
 def reply(body: Body = b"", *, headers: Headers | None = None, user: str = "test") -> Reply:

@@ -10,6 +10,7 @@ export interface MessageOptions {
   headers?: HeadersInit | undefined;
   /** The default is `"test"`. */
   user?: string | undefined;
+  id?: string | undefined;
   /** The default is 1. */
   sequence?: number | undefined;
   /** Takes each message that `reply` would publish. */
@@ -23,7 +24,7 @@ export interface JobOptions extends MessageOptions {
   signal?: AbortSignal | undefined;
 }
 
-const OPTIONS = ["subject", "headers", "user", "sequence", "onReply"] as const;
+const OPTIONS = ["subject", "headers", "user", "id", "sequence", "onReply"] as const;
 
 /** Returns a message as a subscription delivers it. */
 export function message(body: Body, options: MessageOptions = {}): Message {
@@ -38,13 +39,14 @@ export function job(body: Body, options: JobOptions = {}): Job {
   return new Job(task, Buffer.from(bytes(body)), responder(options), { signal });
 }
 
-function describe({ subject = "test", headers, user = "test", sequence = 1 }: MessageOptions): Described {
+function describe({ subject = "test", headers, user = "test", id, sequence = 1 }: MessageOptions): Described {
   return {
     subject: text("subject", subject),
     room_id: "",
     sequence: integer("sequence", sequence, 0),
     time_ms: Date.now(),
     user: text("user", user),
+    id: id === undefined ? id : text("id", id),
     encrypted: true,
     headers: headerPairs(headers),
   };
@@ -53,8 +55,8 @@ function describe({ subject = "test", headers, user = "test", sequence = 1 }: Me
 function responder({ onReply = () => undefined }: MessageOptions): Respond {
   callable("onReply", onReply);
   let replies = 0;
-  return async ({ subject, sequence }, body, { headers }) => {
-    const reply = message(body, { subject, headers, sequence: sequence + ++replies });
+  return async ({ subject, sequence }, body, { headers, id }) => {
+    const reply = message(body, { subject, headers, id, sequence: sequence + ++replies });
     await onReply(reply);
     return { sequence: reply.sequence, time: reply.time, duplicate: false };
   };
