@@ -692,8 +692,7 @@ impl Forwarder {
                          run: unibusctl consumer dead retry {room} gate-{name}"
                     ),
                 );
-                // Nodes read this reason, so it has nothing of the answer's text.
-                return Err(JobError::dead_letter(format!("the receiver answered {status}")));
+                return Err(JobError::dead_letter(format!("the receiver answered {why}")));
             }
         };
         self.back_off(sequence, &why, Duration::ZERO, begun).await
@@ -706,7 +705,7 @@ impl Forwarder {
         }
         let room = &self.forward.room;
         self.warn(WarningCode::HandlerFailed, format!("{room}/{sequence} is a dead letter: {}", error.message));
-        Err(JobError::dead_letter(format!("its file cannot be read [{}]", error.code)))
+        Err(JobError::dead_letter(format!("its file cannot be read [{}]: {}", error.code, error.message)))
     }
 
     /// Logs a failed post, and waits for at least `pause`. Hands the job back if the forward stops, or if it is time to

@@ -61,8 +61,7 @@ pub struct Receiver {
 pub enum Refusal {
     /// The receiver is unavailable. The next attempt must wait at least `pause`.
     Unavailable { why: String, pause: Duration },
-    /// The receiver blames the request's body. `why` has the status and the receiver's error text, which may quote
-    /// the message.
+    /// The receiver blames the request's body. `why` has the status and the receiver's error text.
     Rejected { status: StatusCode, why: String },
     /// The receiver has answered 410 Gone, and wants no more posts.
     Gone { why: String },

@@ -26,7 +26,7 @@ pub struct SendArguments {
     pub to: String,
     /// The message
     pub text: String,
-    /// Name of the conversation, which is not encrypted; omit it to start a new one
+    /// Name of the conversation; omit it to start a new one
     pub thread: Option<String>,
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,
@@ -45,7 +45,7 @@ pub struct AskArguments {
     pub to: String,
     /// The question
     pub text: String,
-    /// Name of the conversation, which is not encrypted; omit it to start a new one
+    /// Name of the conversation; omit it to start a new one
     pub thread: Option<String>,
     /// Ids of files that were sent with the `files` tool
     pub files: Option<Vec<String>>,

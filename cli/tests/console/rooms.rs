@@ -183,6 +183,7 @@ fn the_dead_letters_of_another_user_are_read_and_repaired() {
     let second = console.page(&button(&first, "Next"));
     assert_eq!([&first, &second].map(|html| html.matches(">Retry</a>").count()), [20, 3]);
     let hidden = Console::start(&node, &["--no-bodies"]).page(page);
+    assert!(!hidden.contains(reason.trim()), "a reason may quote the message: {hidden}");
     assert!(!hidden.contains("secret") && hidden.contains("hidden, 13 B"), "{hidden}");
     assert_eq!(of_bob(), before, "looking takes nothing");
 

@@ -341,7 +341,7 @@ fn messages_wait_in_order_while_a_receiver_rejects_everything() {
 }
 
 #[test]
-fn the_answer_of_a_chat_is_logged_without_secrets_and_kept_from_the_nodes() {
+fn the_answer_of_a_chat_is_logged_and_kept_as_the_reason_without_secrets() {
     let node = node_with_room();
     let receiver = Receiver::start(&["400 x\r\n\r\nunknown\nhook t0k3n-1", "413 x\r\n\r\nunknown size"]);
     let gate = forwarding(&node, &receiver.forward("discord").replace("/chat", "/chat/t0k3n-1"));
@@ -352,7 +352,8 @@ fn the_answer_of_a_chat_is_logged_without_secrets_and_kept_from_the_nodes() {
     assert!(post.head.starts_with("POST /chat/t0k3n-1?wait=true "), "{}", post.head);
     gate.logs(r"400 Bad Request (unknown\nhook [hidden])");
     until("it is a dead letter", || (consumer(&node)["dead"] == 1).then_some(()));
-    assert!(!node.ok("consumer dead list ops.alerts gate-a").contains("unknown"), "nodes read that reason");
+    let dead = node.ok("consumer dead list ops.alerts gate-a");
+    assert!(dead.contains("413 Payload Too Large (unknown size)") && !dead.contains("t0k3n-1"), "{dead}");
 }
 
 #[test]

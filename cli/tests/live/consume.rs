@@ -303,7 +303,7 @@ fn a_command_chooses_the_delay_of_its_retry() {
     let said = node.shell(&format!("mkdir scratch; TMPDIR=scratch u consume jobs.later w --count 2 -- sh -c '{job}'"));
 
     assert!(said.err.contains("1st of 20: comes again in 2h"), "{said:?}");
-    assert!(said.err.contains("UNIBUS_RETRY_FILE: expected a whole number of seconds"), "{said:?}");
+    assert!(said.err.contains(r#"UNIBUS_RETRY_FILE: found "soon", expected a whole number of seconds"#), "{said:?}");
     assert_eq!(node.shell("ls scratch").out, "");
     node.ok("consumer retry jobs.later w 2 --waiting");
     let said = node.shell("u consume jobs.later w --until-empty --raw");

@@ -1,6 +1,6 @@
 //! Forwards incoming webhooks from a Git forge (GitHub, Forgejo or GitLab) with the headers that the forge sent.
 //!
-//! A signature is not stored, because nodes can read headers. It depends only on the body and the hook's secret, so it
+//! A signature is not stored, because readers could replay it. It depends only on the body and the hook's secret, so it
 //! is computed again, and only for a message that a gate has verified.
 
 use axum::http::{HeaderMap, HeaderValue};

@@ -67,6 +67,7 @@ pub fn describe(message: &Received, refusal: Option<Refusal>) -> Value {
         "sequence": (!message.ephemeral).then_some(message.sequence.0),
         "time": rfc3339(message.time_ms),
         "user": &*message.user,
+        "id": message.id,
         "device": message.device.to_string(),
         "headers": headers.collect::<Vec<_>>(),
     });

@@ -327,7 +327,7 @@ pub struct ConsumerPutArgs {
     /// at a time, in order
     ///
     /// Messages that have different values in the header named by --key, or that lack the header, are processed in
-    /// parallel. Publishers set the header with `pub -H NAME:VALUE`; headers are never encrypted. --key cannot be
+    /// parallel. Publishers set the header with `pub -H NAME:VALUE`. --key cannot be
     /// changed after the consumer is created.
     #[arg(long, value_name = "HEADER")]
     pub key: Option<String>,
@@ -355,7 +355,7 @@ pub struct ConsumerPutArgs {
 /// standard input, and the environment variables UNIBUS_SUBJECT, UNIBUS_SEQUENCE, UNIBUS_USER and UNIBUS_DELIVERIES.
 /// Exit code 0 acknowledges the message; after any other exit code, the message is delivered again later. If the
 /// message is a file uploaded with `blob put`, the command gets the file's content on standard input and the file's
-/// name in UNIBUS_FILE.
+/// name in UNIBUS_FILE. If the message has an id, it is in UNIBUS_ID.
 ///
 /// A failing command can choose the delay before the retry, by writing a number of seconds to the file named by
 /// UNIBUS_RETRY_FILE: `echo 30 > "$UNIBUS_RETRY_FILE"; exit 1`.

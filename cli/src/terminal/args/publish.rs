@@ -100,8 +100,8 @@ pub struct PubArgs {
     ///
     /// If you repeat the command with the same id, from any of your devices, it succeeds and reports the sequence
     /// number of the first message. A different message with the same id fails with the error ID_REUSED, unless you add
-    /// --keep-first. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. Ids are not
-    /// encrypted, so the nodes can read them.
+    /// --keep-first. With --lines, each line gets the id ID/NUMBER, where NUMBER is the line number. Readers get the id,
+    /// except in a signed room.
     ///
     /// A room remembers an id for a day, unless it has a shorter window (`room update --id-window`).
     ///

@@ -119,7 +119,7 @@ pub struct SchedulePutArgs {
     /// Options that publish the message only once, at a later time.
     #[command(flatten)]
     pub once: DelayArgs,
-    /// Add this header to every message; may be repeated. Headers are never encrypted
+    /// Add this header to every message; may be repeated
     #[arg(long, short = 'H', value_name = "NAME:VALUE", value_parser = parse::header)]
     pub header: Vec<(String, String)>,
 }

@@ -12,20 +12,23 @@ use unibus_proto::v1::Header;
 const HEADER_PREFIX: &str = "UNIBUS_HEADER_";
 /// Names of the environment variables that a message's handler gets only for some messages. The variables for headers
 /// are not listed.
-const OPTIONAL_VARIABLES: [&str; 5] =
-    ["UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE", "UNIBUS_RETRY_FILE"];
+const OPTIONAL_VARIABLES: [&str; 6] =
+    ["UNIBUS_ID", "UNIBUS_SEQUENCE", "UNIBUS_POSITION", "UNIBUS_DELIVERIES", "UNIBUS_FILE", "UNIBUS_RETRY_FILE"];
 
 /// The environment variables that describe one message to the program that handles it.
 pub struct Environment(BTreeMap<String, String>);
 
 impl Environment {
-    /// Creates the variables for the subject, the author and the headers of `message`.
+    /// Creates the variables for the subject, the author, the id and the headers of `message`.
     pub fn of(message: &Received) -> Self {
         let headers = message.headers.iter().map(|header| json!({ "name": header.name, "value": header.value }));
         let mut environment = Self(header_variables(&message.headers));
         environment.set("UNIBUS_SUBJECT", &message.subject);
         environment.set("UNIBUS_USER", &message.user);
         environment.set("UNIBUS_HEADERS", &Value::from_iter(headers));
+        if let Some(id) = message.id.as_ref().filter(|id| !id.contains('\0')) {
+            environment.set("UNIBUS_ID", id);
+        }
         environment
     }
 

@@ -132,7 +132,14 @@ fn render_dead_letter_row(page: &Page, consumer: &Consumer, dead: &DeadMessage, 
         tr.dead {
             td { a href={ "rooms/" (consumer.subject) "/messages/" (dead.sequence) } { (dead.sequence) } }
             td.prose { (content) }
-            td.prose.said { (ui::lines(&reason(dead))) }
+            td.prose.said {
+                // A handler's reason may quote the message.
+                @if page.console.hides_bodies && !dead.reason.is_empty() {
+                    span.muted { "hidden" }
+                } @else {
+                    (ui::lines(&reason(dead)))
+                }
+            }
             td.number { (thousands(dead.deliveries.into())) }
             td { @if dead.failed_ms > 0 { (ui::time_ago(dead.failed_ms)) } }
             td { div.buttons {

@@ -17,10 +17,8 @@ use crate::operations::{Context, Summary};
 use crate::session::{bus, publisher_on};
 
 const SUBJECT: Field = Field::argument("subject", "Room");
-const HEADERS: Field = Field::option("header", "Headers")
-    .repeated()
-    .example("trace-id:7f3a")
-    .help("One name:value on each line. The nodes can read headers, also in an encrypted room.");
+const HEADERS: Field =
+    Field::option("header", "Headers").repeated().example("trace-id:7f3a").help("One name:value on each line.");
 
 const PUBLISH: Action = Action {
     name: "publish",

@@ -43,7 +43,7 @@ pub async fn message_page(page: Page) -> Result<View> {
             (render_content_card(&page, message))
         }
         div.columns {
-            (ui::card("Origin", render_origin(&opened, &explanation)))
+            (ui::card("Origin", render_origin(&page, &opened, &explanation)))
             (ui::card("Headers", render_headers(&page, message)))
         }
     };
@@ -97,7 +97,7 @@ fn render_content_card(page: &Page, message: &Received) -> Markup {
     ui::card("Body", content)
 }
 
-fn render_origin(Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -> Markup {
+fn render_origin(page: &Page, Opened { message, refusal, .. }: &Opened, explanation: &Explanation) -> Markup {
     let protection = match refusal {
         Some(refusal) => ui::badge(Tone::Warning, refusal.as_str()),
         None if message.is_unverified() => ui::badge(Tone::Warning, "from a guest, for whom only the nodes vouch"),
@@ -105,9 +105,14 @@ fn render_origin(Opened { message, refusal, .. }: &Opened, explanation: &Explana
         None if explanation.is_signed => ui::badge(Tone::Good, "signature verified"),
         None => ui::badge(Tone::Neutral, "not signed"),
     };
+    let id = match &message.id {
+        Some(id) => ui::body(page, id.as_bytes(), usize::MAX),
+        None => html! { span.muted { "none" } },
+    };
     html! {
         (ui::fact_list(&[
             ("Sender", row::render_sender(message)),
+            ("Id", id),
             ("Device", html! { code { (message.device) } }),
             ("Stored", html! { (ui::time(message.time_ms)) span.muted { ", " (ui::time_ago(message.time_ms)) } }),
             ("Producer", html! { code { (message.producer) } span.muted { ", number " (message.number) } }),
@@ -133,7 +138,6 @@ fn render_headers(page: &Page, message: &Received) -> Markup {
             p.muted { "The message has no headers." }
         } @else {
             (ui::table("Headers", &["Name", "Value"], rows))
-            p.help { "Headers are never encrypted, so the nodes can read them." }
         }
     }
 }

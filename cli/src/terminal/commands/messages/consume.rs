@@ -315,8 +315,7 @@ impl ConsumeRun {
         self.abort(AbortReason::Failed(error.into()))
     }
 
-    /// Runs the external command for a job. Failure reasons must not quote the message, because the nodes can read
-    /// them.
+    /// Runs the external command for a job.
     async fn run_command_for_job(&self, handler: &Handler, job: Job) -> JobResult {
         let name = handler.name();
         let Job { message, deliveries, position, .. } = job;

@@ -375,6 +375,7 @@ fn message_json(message: &Received, position: Option<Position>) -> Value {
         "ephemeral": message.ephemeral,
         "time": rfc3339(message.time_ms),
         "user": &*message.user,
+        "id": message.id,
         "device": message.device.to_string(),
         "producer": message.producer.to_string(),
         "number": message.number,

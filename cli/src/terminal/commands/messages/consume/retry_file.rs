@@ -27,8 +27,7 @@ impl RetryFile {
         &self.0
     }
 
-    /// The delay that the command has written; `None` if the file is missing or blank. The error does not quote the
-    /// file, because the nodes can read the reason of a failure.
+    /// The delay that the command has written; `None` if the file is missing or blank.
     pub fn delay(&self) -> Result<Option<Duration>, String> {
         let text = match File::open(&self.0).and_then(|file| io::read_to_string(file.take(BYTES_MAX))) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -37,7 +36,7 @@ impl RetryFile {
         match text.trim().parse() {
             Ok(seconds) => Ok(Some(Duration::from_secs(seconds))),
             Err(_) if text.trim().is_empty() => Ok(None),
-            Err(_) => Err("expected a whole number of seconds".into()),
+            Err(_) => Err(format!("found {:?}, expected a whole number of seconds", text.trim())),
         }
     }
 }

@@ -11,6 +11,7 @@ use crate::base::output::Output;
 use crate::base::time::rfc3339;
 use crate::operations::consumers::dead::{consumer_arguments, letters, missing_content_error, reason};
 use crate::operations::consumers::{owner_flag, subjects_with};
+use crate::operations::state::escape_for_display;
 use crate::session::During;
 use crate::terminal::commands::messages::sink::{MessageForm, Sink};
 
@@ -39,7 +40,8 @@ pub async fn list(client: &Client, rooms: &SubjectFilter, name: &ConsumerName, o
         for dead in &found {
             first.get_or_insert_with(|| (subject.clone(), dead.sequence));
             let failed = if dead.failed_ms > 0 { rfc3339(dead.failed_ms) } else { "-".into() };
-            let figures = [dead.sequence.to_string(), dead.deliveries.to_string(), failed, reason(dead)];
+            let reason = escape_for_display(&reason(dead));
+            let figures = [dead.sequence.to_string(), dead.deliveries.to_string(), failed, reason];
             rows.push((!is_one).then(|| subject.to_string()).into_iter().chain(figures).collect());
         }
     }
@@ -74,7 +76,7 @@ pub async fn show(client: &Client, subject: &Subject, name: &ConsumerName, seque
         .await
         .during(&step)?
         .ok_or_else(|| missing_content_error(&named, &[sequence]).during(&step))?;
-    let reason = found.message.open_reason(&reason(&dead));
+    let reason = escape_for_display(&found.message.open_reason(&reason(&dead)));
     let mut sink = Sink::new(MessageForm::Full, out)?;
     match found.refusal {
         Some(refusal) => sink.write_unreadable(&found.message, refusal)?,
