@@ -489,6 +489,7 @@ fn describe_message(message: &Received, unreadable: Option<Error>) -> Value {
         "subject": &*message.subject,
         "sequence": message.sequence.0,
         "user": &*message.user,
+        "id": message.id,
         "headers": describe_headers(message),
         field: value,
     });

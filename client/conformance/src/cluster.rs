@@ -89,7 +89,8 @@ impl Cluster {
         self.bin.join("unibus-node")
     }
 
-    fn nodes(&self) -> Vec<DevNode> {
+    /// The nodes, with their addresses and directories.
+    pub fn nodes(&self) -> Vec<DevNode> {
         self.nodes.borrow().clone()
     }
 
@@ -144,6 +145,14 @@ impl Cluster {
     /// Runs `unibusctl` with `--json`, and returns its only object.
     pub async fn ctl_json(&self, user: &User, arguments: &str) -> Checked<Value> {
         Ok(serde_json::from_str(&self.ctl(user, &format!("--json {arguments}")).await?)?)
+    }
+
+    /// Runs a Bash script in the admin's home directory. The programs are on its path, and `BIN` is their directory.
+    pub async fn script(&self, path: &str) -> Checked {
+        let mut command = isolated("bash", &self.admin.home);
+        let path_variable = format!("{}:{}", self.bin.display(), std::env::var("PATH")?);
+        command.env("BIN", &self.bin).env("PATH", path_variable);
+        output(command, "bash", path).await.map(drop)
     }
 
     async fn node_command(&self, arguments: &str) -> Checked {

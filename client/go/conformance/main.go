@@ -431,6 +431,9 @@ func details(ctx context.Context, m *unibus.Message) object {
 func describeMessage(m *unibus.Message) object {
 	described := object{"subject": m.Subject, "sequence": m.Sequence, "user": m.User, "headers": headersOf(m)}
 	described["position"] = m.Position()
+	if m.ID != "" {
+		described["id"] = m.ID
+	}
 	if m.File != nil {
 		described["file"] = describeFile(m.File)
 	}

@@ -132,6 +132,14 @@ pub async fn ids(sdk: &Sdk<'_>) -> Checked {
         replica.refuses(ops::publish_once(&room, "order-7", "cancelled"), &["ID_REUSED"]).await?;
         first.call(ops::publish_once(&room, "order-9", "paid")).await?;
         same(&format!("the messages of {room}"), texts(&sdk.stored(&room).await?), ["paid", "shipped", "paid"])?;
+
+        first.publish(&room, "no id").await?;
+        let ids: Value = replica.read(&room).await?.iter().map(|message| message["id"].clone()).collect();
+        let expected = match kind {
+            Kind::Signed => json!([null, null, null, null]),
+            _ => json!(["order-7", "order-8", "order-9", null]),
+        };
+        same(&format!("the ids that a reader gets in {room}"), ids, expected)?;
     }
     Ok(())
 }

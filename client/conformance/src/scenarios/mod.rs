@@ -4,6 +4,7 @@
 //! fails this check is left out of the rest, so that its fault is not blamed on the others.
 
 mod access;
+mod canary;
 mod consumers;
 mod creators;
 mod errors;
@@ -75,6 +76,8 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("members", Quick, each rooms::members, "Members are added, listed and removed, and their roles hold"),
     scenario!("adopted-root", Quick, each creators::adopted_root, "Credentials without a root adopt the cluster's"),
     scenario!("taken-subject", Quick, each creators::taken_subject, "Only an entitled creator's room is ensured"),
+    // It searches all that the nodes have stored, so it comes early.
+    scenario!("canary", Quick, all canary::canary, "No text of an encrypted room is on a node or in a backup"),
     scenario!("messages", Quick, all messages::messages, "Everybody reads everybody's messages of every kind"),
     scenario!("times-to-live", Quick, each messages::times_to_live, "Each message has its own, and keeps its place"),
     scenario!("subscriptions", Quick, each messages::subscriptions, "Starts, filters and ephemeral rooms work"),
@@ -86,11 +89,11 @@ pub const SCENARIOS: &[Scenario] = &[
     scenario!("file-options", Quick, each files::file_options, "A file has an id and headers, and is streamed"),
     scenario!("file-jobs", Quick, each files::file_jobs, "A file reaches its handler with its content"),
     scenario!("file-bodies", Quick, each files::file_bodies, "The body of a file is its content, or an error"),
-    scenario!("ids", Quick, each messages::ids, "A message with an id is stored once"),
+    scenario!("ids", Quick, each messages::ids, "A message with an id is stored once, and readers get the id"),
     scenario!("reused-ids", Quick, each verdicts::reused_ids, "Other content under a known id is an error"),
     scenario!("verdicts", Quick, each verdicts::verdicts, "A skipped message is the same, different, or not checked"),
     scenario!("workers", Quick, each workers::workers, "Workers share the jobs of a filter, and do each once"),
-    scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and their text stays local"),
+    scenario!("failing-jobs", Quick, each workers::failing_jobs, "Failed jobs are retried, and keep the error's text"),
     scenario!("slow-job", Quick, each workers::slow_job, "A job may take longer than its ack wait"),
     scenario!("fetch-ahead", Quick, each workers::fetch_ahead, "Jobs that were fetched ahead do not wait for a slow one"),
     scenario!("stopped-worker", Quick, each workers::stopped_worker, "A graceful stop finishes the running jobs"),

@@ -31,7 +31,8 @@ pub async fn requests(trial: &Trial<'_>) -> Checked {
             let reply = driver.call(ops::request(room, "raise door-code-4711")).await?;
             same(&format!("an error, after the handler in {room} has raised"), &reply["service_error"], true)?;
             let reason = reply["reason"].as_str().ok_or("the service's error has no reason")?;
-            require(!reason.contains("door-code"), format!("the service in {room} tells its error's text: {reason}"))?;
+            let complaint = format!("found the reason {reason:?} in {room}, expected the error's text");
+            require(reason.contains("door-code-4711"), complaint)?;
             let questions = numbered(sdk.language, CONCURRENT);
             try_join_all(questions.iter().map(|question| ask(&driver, room, question))).await?;
         }

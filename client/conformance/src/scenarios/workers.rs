@@ -68,8 +68,9 @@ pub async fn failing_jobs(sdk: &Sdk<'_>) -> Checked {
     let dead = &sdk.ctl(&format!("consumer dead list {room} workers")).await?["messages"];
     same("the dead letters", [0, 1, 2].map(|index| &dead[index]["sequence"]), [&1, &2, &3])?;
     let reason = dead[0]["reason"].as_str().unwrap_or_default();
-    let complaint = format!("the nodes have the reason {reason:?}, expected the type of the error and not its text");
-    require(!reason.is_empty() && !reason.contains("door-code"), complaint)
+    require(reason.contains("door-code-4711"), format!("found the reason {reason:?}, expected the error's text"))?;
+    let letters = driver.call(json!({ "op": "dead_letters", "filter": room, "consumer": "workers" })).await?;
+    same("the reason that the SDK lists", &letters["letters"][0]["reason"], reason)
 }
 
 pub async fn slow_job(sdk: &Sdk<'_>) -> Checked {

@@ -1,7 +1,7 @@
 //! Members talk in a room with letters and in one with keyrings while one node after another is killed. Then the nodes'
-//! raw disks, logs, process memory and a backup are searched for the messages, the values of a key, a lock and a
-//! schedule, the members' private keys and the secrets of the keyrings (P7, I12). Messages to a plaintext room must be
-//! found: otherwise the search proves nothing.
+//! raw disks, logs, process memory and a backup are searched for the messages with their headers, the values of a key,
+//! a lock and a schedule, the members' private keys and the secrets of the keyrings (P7, I12). Messages to a plaintext
+//! room must be found: otherwise the search proves nothing.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -271,7 +271,8 @@ impl Rooms {
         for first in (0..messages).step_by(TOGETHER as usize) {
             let numbers = first..messages.min(first + TOGETHER);
             let say = |word: &str| -> Vec<Message> {
-                numbers.clone().map(|number| format!("{number} {word}").repeat(REPEATED).into()).collect()
+                let message = |number| Message::new(format!("{number} {word}").repeat(REPEATED)).header("order", word);
+                numbers.clone().map(message).collect()
             };
             let mut receipts = Vec::new();
             for (publisher, word) in self.sealed.iter().map(|it| (it, sealed)).chain([(&self.plain, plain)]) {
