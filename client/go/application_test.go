@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/text/encoding/unicode"
 
+	"unibus/internal/e2e"
 	v1 "unibus/v1"
 )
 
@@ -165,7 +166,7 @@ func TestAMessageFullOfHeadersStillTakesItsTraceToTheNodes(t *testing.T) {
 	ctx := limited(t)
 	var nodes relay
 	room := ok(connect(t, nodes.option(), WithTracer(fixedTracer{})).EnsureRoom(ctx, unique("trace.r")))
-	ok(room.Publish(ctx, nil, slices.Repeat([]PublishOption{WithHeader("a", "b")}, headersMax)...))
+	ok(room.Publish(ctx, nil, slices.Repeat([]PublishOption{WithHeader("a", "b")}, e2e.HeadersMax)...))
 
 	var found []string
 	for _, sent := range nodes.sent() {
@@ -180,7 +181,7 @@ func TestATraceLeavesSpaceForASignature(t *testing.T) {
 	t.Parallel()
 	room := ok(connect(t, WithTracer(fixedTracer{})).EnsureRoom(limited(t), unique("trace.r"), Plaintext(), Signed()))
 	var headers []PublishOption
-	for i := range headersMax - 1 {
+	for i := range e2e.HeadersMax - 1 {
 		headers = append(headers, WithHeader(fmt.Sprint("h", i), ""))
 	}
 	ok(room.Publish(limited(t), nil, headers...))

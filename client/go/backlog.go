@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"unibus/internal/e2e"
 	"unibus/internal/fault"
 	"unibus/internal/names"
 	v1 "unibus/v1"
@@ -14,6 +15,13 @@ import (
 
 // The nodes take this many results in one request.
 const settlementsMax = 256
+
+// The messages of dead letters are read in ranges of at most this length. A range ends before a larger gap between two
+// of them, which would cost more than another call.
+const (
+	deadRangeMax = 256
+	deadGapMax   = 8
+)
 
 // Backlog counts the jobs of a consumer that are not done.
 type Backlog struct {
@@ -131,7 +139,8 @@ type DeadJob struct {
 	Subject    string
 	Sequence   uint64
 	Deliveries int
-	// Reason comes from the last worker, which has failed at the time Failed. It is empty if the ack wait ran out.
+	// Reason comes from the last worker, which has failed at the time Failed. It is empty if the ack wait ran out. An
+	// encrypted reason can be read only as long as its message can.
 	Reason string
 	Failed time.Time
 	// Message is nil if the room no longer has it.
@@ -162,7 +171,7 @@ func (c *Consumer) eachDeadPage(ctx context.Context, visit func(deadPage) error)
 			return fault.Harmless(err)
 		}
 
-		room := &v1.Room{RoomId: found.GetRoomId(), Subject: state.Subject}
+		room := &v1.Room{RoomId: found.GetRoomId(), Subject: state.Subject, Policy: found.GetPolicy()}
 		request := &v1.ListDeadRequest{Room: names.ByID(string(room.RoomId)), Name: c.name}
 		for hasMore := true; hasMore; {
 			page, err := c.service.ListDead(ctx, request)
@@ -190,24 +199,50 @@ func (c *Consumer) DeadLetters(ctx context.Context) iter.Seq2[DeadJob, error] {
 func (c *Consumer) readDead(ctx context.Context, page deadPage, emit func(DeadJob) error) error {
 	reader := c.bus.keys.NewReader()
 	batch := &v1.DeliveryBatch{RoomId: page.room.RoomId, Subject: page.room.Subject}
-	for _, letter := range page.letters {
-		job := DeadJob{batch.Subject, letter.Sequence, int(letter.Deliveries), letter.Reason, dueTime(letter.FailedMs), nil}
-		found, err := c.bus.fetchRange(ctx, string(batch.RoomId), letter.Sequence, 1)
+	var fetched []*v1.Delivery
+	for i, letter := range page.letters {
+		for len(fetched) > 0 && fetched[0].Sequence < letter.Sequence {
+			fetched = fetched[1:]
+		}
+		var err error
+		if len(fetched) == 0 {
+			fetched, err = c.bus.fetchRange(ctx, string(batch.RoomId), letter.Sequence, rangeLength(page.letters[i:]))
+		}
 		if err != nil && !errors.Is(err, fault.OutOfRange) {
 			return fault.Harmless(err)
 		}
-		if len(found) > 0 && found[0].Sequence == letter.Sequence && found[0].GetMessage() != nil {
-			if job.Message, err = c.bus.receive(ctx, reader, batch, found[0], false); err != nil {
+
+		job := DeadJob{batch.Subject, letter.Sequence, int(letter.Deliveries), letter.Reason, dueTime(letter.FailedMs), nil}
+		var seed e2e.Seed
+		if len(fetched) > 0 && fetched[0].Sequence == letter.Sequence && fetched[0].GetMessage() != nil {
+			if job.Message, err = c.bus.receive(ctx, reader, batch, e2e.Delivered{Delivery: fetched[0]}, false); err != nil {
 				return err
 			}
 			job.Message.setHistory(page.history)
 			job.Message.Deliveries = job.Deliveries
+			seed = job.Message.seed
+		}
+		if page.room.Policy.GetEncrypt() {
+			job.Reason = seed.OpenReason(letter.Sequence, letter.Reason)
 		}
 		if err := emit(job); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// rangeLength returns the number of entries to read for the first dead letter and those that are near it.
+func rangeLength(letters []*v1.DeadMessage) uint32 {
+	first := letters[0].Sequence
+	last := first
+	for _, letter := range letters[1:] {
+		if letter.Sequence-last > deadGapMax || letter.Sequence-first >= deadRangeMax {
+			break
+		}
+		last = letter.Sequence
+	}
+	return uint32(last-first) + 1
 }
 
 // RetryDead has dead letters of a single room delivered again, each from its first delivery on, and returns their

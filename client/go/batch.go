@@ -36,7 +36,7 @@ type Batch struct {
 	// renewing is full during a renewal, which would undo the delay of a result that it overtook.
 	renewing chan struct{}
 	mu       sync.Mutex
-	open     map[*Message]*v1.Delivery
+	open     map[*Message]*receipt
 }
 
 // Fetch takes up to count jobs, at most 256, and waits for the first one for up to the given time. The batch is empty
@@ -68,7 +68,7 @@ func (c *Consumer) Fetch(ctx context.Context, count int, wait time.Duration, opt
 		}
 	}
 
-	b := &Batch{renewing: make(chan struct{}, 1), open: map[*Message]*v1.Delivery{}}
+	b := &Batch{renewing: make(chan struct{}, 1), open: map[*Message]*receipt{}}
 	if err := b.fill(fetching, w, count, deadline); err == nil {
 		c.idle.Store(w)
 	} else if len(b.Jobs) == 0 {
@@ -91,7 +91,7 @@ func (b *Batch) fill(ctx context.Context, w *worker, count int, deadline time.Ti
 		if err != nil {
 			return 0, err
 		}
-		return w.open(ctx, room, request, answer, func(held lease, m *Message, job *v1.Delivery) {
+		return w.open(ctx, room, request, answer, func(held lease, m *Message, job *receipt) {
 			b.lease = held
 			b.Jobs = append(b.Jobs, m)
 			b.open[m] = job
@@ -162,7 +162,7 @@ func (b *Batch) Ack(ctx context.Context, jobs ...*Message) error {
 }
 
 // Retry has failed jobs delivered again after a delay, or after the [RetryPause] if the delay is 0. A delay above 7 days
-// counts as 7 days. The nodes can read the reason.
+// counts as 7 days. In an encrypted room, the reason is encrypted.
 func (b *Batch) Retry(ctx context.Context, delay time.Duration, reason string, jobs ...*Message) error {
 	if delay < 0 {
 		return fault.New(fault.Invalid, "retry jobs: the delay is %v, expected no negative one", delay)
@@ -171,7 +171,7 @@ func (b *Batch) Retry(ctx context.Context, delay time.Duration, reason string, j
 	return b.giveBack(ctx, v1.Settlement_OUTCOME_NAK, millis(min(delay, retryDelayMax)), reason, jobs)
 }
 
-// DeadLetter gives jobs up for good. The nodes can read the reason.
+// DeadLetter gives jobs up for good. In an encrypted room, the reason is encrypted.
 func (b *Batch) DeadLetter(ctx context.Context, reason string, jobs ...*Message) error {
 	return b.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, cmp.Or(reason, "the program gave up"), jobs)
 }
@@ -224,7 +224,7 @@ func (b *Batch) settle(
 }
 
 // take ends the renewal of open jobs. It does so even if the context has ended, so that their leases run out.
-func (b *Batch) take(ctx context.Context, jobs []*Message) (taken []*v1.Delivery, err error) {
+func (b *Batch) take(ctx context.Context, jobs []*Message) (taken []*receipt, err error) {
 	select {
 	case b.renewing <- struct{}{}:
 		defer func() { <-b.renewing }()

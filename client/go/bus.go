@@ -393,6 +393,7 @@ func (b *Bus) create(ctx context.Context, subject string, wanted roomOptions) (*
 	}
 	if wanted.Encrypted {
 		e.Keyrings = new(true)
+		e.HidesIds = true
 	}
 	if err := b.keys.CheckNewRoom(ctx, subject, e.Policy); err != nil {
 		return nil, err

@@ -193,13 +193,11 @@ func TestOnlyAHandlerThatReturnsAcknowledges(t *testing.T) {
 	}
 
 	done(consumer.Run(ctx, handle, Parallel(5), HandlerTimeout(time.Second), UntilEmpty()))
-	request := &v1.ListDeadRequest{Room: names.ByID(room.id), Name: "w"}
-	letters := ok(v1.NewConsumerServiceClient(bus.Conn()).ListDead(ctx, request)).Messages
 	var reasons []string
-	for _, dead := range letters {
-		reasons = append(reasons, dead.Reason)
+	for dead, err := range consumer.DeadLetters(ctx) {
+		reasons = append(reasons, ok(dead, err).Reason)
 	}
-	const expected = "*errors.errorString, the handler panicked, the handler did not finish within 1s, hopeless"
+	const expected = "secret, the handler panicked, the handler did not finish within 1s, hopeless"
 	same(t, "reasons", strings.Join(reasons, ", "), expected)
 }
 
@@ -227,7 +225,7 @@ func TestAServiceAnswersGoAndRust(t *testing.T) {
 	same(t, "Go", string(ok(ok(room.Request(ctx, []byte("go"))).Body())), "GO")
 	same(t, "Rust", strings.TrimSpace(user{}.ctl("request", room.Subject(), "rust")), "RUST")
 	failed, _ := errors.AsType[*ServiceError](errorOf(room.Request(ctx, nil)))
-	same(t, "failure", *failed, ServiceError{"admin", "*errors.errorString"})
+	same(t, "failure", *failed, ServiceError{"admin", "secret"})
 }
 
 func TestCloseWaitsForMessagesAndRefusesLaterCalls(t *testing.T) {
@@ -256,7 +254,7 @@ func TestCloseReportsFailuresThatNobodyHasAwaited(t *testing.T) {
 		ok(room.Publish(ctx, []byte("a"), ID("taken")))
 		pending := ok(room.Enqueue(ctx, []byte("b"), ID("taken")))
 		if c.isAwaited {
-			<-pending.judgement.done
+			<-pending.judgement.given.Done()
 			fails(t, errorOf(pending.Wait(ctx)), ErrIDReused, "")
 			done(bus.Close(ctx))
 		} else {

@@ -121,11 +121,18 @@ func (b *Bus) stoppedByClose(ctx context.Context) error {
 
 // awaitClosed waits until a channel is closed or the context ends, and reports whether the channel is closed.
 func awaitClosed(ctx context.Context, done <-chan struct{}) bool {
+	if isClosed(done) {
+		return true
+	}
 	select {
 	case <-done:
 	case <-ctx.Done():
 	}
 	// If both have happened, the channel counts.
+	return isClosed(done)
+}
+
+func isClosed(done <-chan struct{}) bool {
 	select {
 	case <-done:
 		return true

@@ -9,14 +9,12 @@ import (
 	"slices"
 	"time"
 
+	"unibus/internal/e2e"
 	"unibus/internal/fault"
 	"unibus/internal/signed"
 	"unibus/internal/timetable"
 	v1 "unibus/v1"
 )
-
-// The name of a delayed message has this many bytes of its id's hash, or random ones.
-const delayedTagBytes = 8
 
 // firingHeaders are set by the nodes. A worker that delays a received message again passes them on.
 var firingHeaders = []string{"unibus-schedule", "unibus-due", "unibus-missed"}
@@ -46,7 +44,7 @@ type delayedMessage struct {
 
 // submitDelayed begins the put of the schedule as which the message of p waits.
 func (r *Room) submitDelayed(ctx context.Context, p *Pending, o publishOptions) error {
-	m := p.message
+	m := &p.message
 	d, err := r.newDelayed(m.Body, o)
 	if err != nil {
 		return err
@@ -60,16 +58,8 @@ func (r *Room) submitDelayed(ctx context.Context, p *Pending, o publishOptions) 
 
 	p.delayed = d
 	if o.id != nil {
-		j := &judgement{keepsFirst: o.keepsFirst, onResult: m.OnResult, done: make(chan struct{})}
-		p.judgement = j
+		p.judgement = &judgement{keepsFirst: o.keepsFirst, pending: p}
 		m.ID = d.id
-		m.OnResult = func(_ uint64, err error) {
-			if j.isSkipped = d.isDuplicate; err != nil {
-				j.finish(err)
-			} else {
-				r.conclude(j, d.content)
-			}
-		}
 	}
 	return r.publisher.Bypass(ctx, m, func(ctx context.Context) error {
 		err := s.putDelayed(ctx, d)
@@ -78,8 +68,18 @@ func (r *Room) submitDelayed(ctx context.Context, p *Pending, o publishOptions) 
 	})
 }
 
+// judgeDelayed gives the verdict on a delayed message with an id, whose put has ended.
+func (r *Room) judgeDelayed(j *judgement, d *delayedMessage, err error) {
+	if j.isSkipped = d.isDuplicate; err != nil {
+		j.finish(err)
+	} else {
+		r.conclude(j, d.content)
+	}
+}
+
 // newDelayed checks a delayed message, and gives it the name and the digest that client/src/state/ gives it. The name
-// comes from the id, so that a repeat finds the waiting message even after the room has forgotten that id.
+// comes from the id, so that a repeat finds the waiting message even after the room has forgotten that id. In an
+// encrypted room, the write replaces the name with a keyed one, which the digest does not depend on.
 func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error) {
 	d := &delayedMessage{write: write{kind: scheduleKind, body: body, times: o.due.times}, keepsFirst: o.keepsFirst}
 	d.headers = slices.DeleteFunc(slices.Clone(o.headers), func(header *v1.Header) bool {
@@ -89,12 +89,12 @@ func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error
 		return nil, err
 	}
 	if o.id == nil {
-		d.name = "pub-" + hex.EncodeToString(signed.Random(delayedTagBytes))
+		d.name = "pub-" + hex.EncodeToString(signed.Random(e2e.DelayedTagBytes))
 		return d, d.check()
 	}
 
 	tag := sha256.Sum256([]byte(r.bus.User() + "\x00" + o.id.Text))
-	d.name = "pub-" + hex.EncodeToString(tag[:delayedTagBytes])
+	d.name = "pub-" + hex.EncodeToString(tag[:e2e.DelayedTagBytes])
 	// The length of a delay may depend on the moment of the call, so it is not compared.
 	times := "after"
 	if at, isFixed := d.times.Times.(*v1.Timetable_AtMs); isFixed {
@@ -102,19 +102,19 @@ func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error
 	}
 	hash := hashFields([]string{"", d.name, "", times}, d.headers, body)
 	d.id = &v1.MessageId{Text: o.id.Text, Digest: r.digest(o.id.Text, hash)}
+	d.messageID = o.id.Text
 	IfAbsent()(&d.writeOptions)
 	return d, d.check()
 }
 
 // putDelayed writes a delayed message, and records the result in it.
 func (s *State) putDelayed(ctx context.Context, d *delayedMessage) error {
-	answer, err := s.decide(ctx, d.write)
+	answer, err := s.decide(ctx, &d.write)
 	isRefused := d.id != nil && errors.Is(err, fault.IDReused)
 	if isRefused && d.keepsFirst {
 		// Without a digest, the nodes have nothing to compare, and repeat their answer to the first put.
-		unchecked := d.write
-		unchecked.id = &v1.MessageId{Text: d.id.Text}
-		answer, err = s.decide(ctx, unchecked)
+		d.id = &v1.MessageId{Text: d.id.Text}
+		answer, err = s.decide(ctx, &d.write)
 	}
 	switch {
 	case err != nil:
@@ -155,7 +155,7 @@ func (s *State) compareWithWaiting(ctx context.Context, d *delayedMessage) error
 	d.due = first.Due
 	switch {
 	case first.unreadable != nil:
-	case hashMessage(first.terms.GetHeaders(), first.value) == hashMessage(d.headers, d.body):
+	case hashMessage(first.content.Headers, first.content.Body) == hashMessage(d.headers, d.body):
 		d.content = ContentSame
 	default:
 		d.content = ContentDifferent

@@ -97,7 +97,7 @@ func (e *CutError) Unwrap() error {
 type ServiceError struct {
 	// User is the user of the service.
 	User string
-	// Reason is the service's explanation.
+	// Reason is the service's explanation, such as the text of its handler's error.
 	Reason string
 }
 
@@ -109,7 +109,7 @@ type deadLetter string
 
 func (d deadLetter) Error() string { return "dead letter: " + string(d) }
 
-// DeadLetter returns the error with which a handler gives a job up for good. The nodes can read the reason.
+// DeadLetter returns the error with which a handler gives a job up for good. In an encrypted room, the reason is encrypted.
 func DeadLetter(reason string) error { return deadLetter(reason) }
 
 // The nodes delay a job for at most this time.
@@ -123,8 +123,8 @@ type retryIn struct {
 func (r retryIn) Error() string { return fmt.Sprintf("retry in %v: %s", r.delay, r.reason) }
 
 // RetryIn returns the error with which a handler has its job delivered again after a delay. The delivery counts towards
-// [DeliveriesMax], and the nodes can read the reason. A delay above 7 days counts as 7 days. For a negative one, the
-// error is [ErrInvalid], which fails the job like any other error.
+// [DeliveriesMax]. A delay above 7 days counts as 7 days. For a negative one, the error is [ErrInvalid],
+// which fails the job like any other error.
 func RetryIn(delay time.Duration, reason string) error {
 	if delay < 0 {
 		return fault.New(fault.Invalid, "RetryIn: the delay is %v, expected no negative one", delay)

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime/debug"
-	"strings"
 	"time"
 
 	"unibus/internal/fault"
@@ -68,7 +67,7 @@ func workOptionsOf(options []WorkOption) (workOptions, error) {
 	return o, nil
 }
 
-// outcome is the result of a handler. The reason of a failure is safe to show to the nodes.
+// outcome is the result of a handler. Only a failure has a reason.
 type outcome struct {
 	answer  []byte
 	headers []*v1.Header
@@ -82,22 +81,6 @@ type outcome struct {
 type panicked struct{}
 
 func (panicked) Error() string { return "the handler panicked" }
-
-// typeOf names the type of an error, without the wrappers of package fmt, which say nothing about a failure.
-func typeOf(err error) string {
-	name := fmt.Sprintf("%T", err)
-	var inner error
-	switch wrapper := err.(type) {
-	case interface{ Unwrap() error }:
-		inner = wrapper.Unwrap()
-	case interface{ Unwrap() []error }:
-		inner = cmp.Or(wrapper.Unwrap()...)
-	}
-	if inner == nil || !strings.HasPrefix(name, "*fmt.") {
-		return name
-	}
-	return typeOf(inner)
-}
 
 // abandoned warns of a handler that is no longer awaited, and returns its outcome.
 func abandoned(m *Message, cause error, timeout time.Duration) outcome {
@@ -124,9 +107,8 @@ func callHandler(ctx context.Context, m *Message, handler func(context.Context, 
 		*result = outcome{reason: cmp.Or(retry.reason, "the handler asked for a retry")}
 		result.delayMs = uint64(max(retry.delay.Milliseconds(), 1))
 	} else {
-		// The text of the error may quote the message, so only its type leaves this machine.
 		fault.Warn("HANDLER_FAILED", "a handler failed", "message", m.String(), "error", err)
-		*result = outcome{reason: typeOf(err)}
+		*result = outcome{reason: cmp.Or(err.Error(), "the handler failed")}
 	}
 	result.err = err
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log"
 	"os"
 	"strings"
@@ -212,7 +211,7 @@ func TestTheBodyOfALargeFileIsAnError(t *testing.T) {
 		return errorOf(s.room.CopyFile(ctx, m.File.Sequence, io.Discard))
 	}
 
-	same(t, "after reading", reasonsAfter(reading), "*fault.Error")
+	same(t, "after reading", strings.Contains(reasonsAfter(reading), "is a file of 26214401 bytes"), true)
 	same(t, "after streaming", reasonsAfter(streaming), "")
 }
 
@@ -280,10 +279,11 @@ func TestTheBacklogOfAMisspeltConsumerIsAnError(t *testing.T) {
 	same(t, "with a new room", ok(consumer.Backlog(ctx)), Backlog{Undelivered: 1})
 }
 
-func TestAReasonNamesTheWrappedErrorAndMayBeHuge(t *testing.T) {
+func TestAReasonIsTheTextOfTheErrorAndMayBeHuge(t *testing.T) {
 	s := newScene(t)
 	failures := []error{
-		fmt.Errorf("a: %w", fmt.Errorf("b: %w, %w", &fs.PathError{Err: io.EOF}, io.EOF)),
+		fmt.Errorf("a: %w", io.EOF),
+		errors.New(""),
 		DeadLetter(strings.Repeat("ä", 5<<20)),
 	}
 	for i := range failures {
@@ -293,7 +293,7 @@ func TestAReasonNamesTheWrappedErrorAndMayBeHuge(t *testing.T) {
 
 	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error { return failures[m.body[0]] }, UntilEmpty()))
 
-	same(t, "reasons", fmt.Sprintf("%.18s", s.reasons(consumer)), "*fs.PathError, äää")
+	same(t, "reasons", s.reasons(consumer), "a: EOF, the handler failed, "+strings.Repeat("ä", 200))
 }
 
 func TestAFetchLetsTheNodesWaitNoLongerThanItsContext(t *testing.T) {

@@ -110,7 +110,7 @@ func (s *State) askForLock(ctx context.Context, w write) (*v1.WriteStateResponse
 	}
 	results := make(chan result)
 	s.room.bus.lockRequests.Go(func() {
-		answer, err := s.decide(s.conn.Life(), w)
+		answer, err := s.decide(s.conn.Life(), &w)
 		select {
 		case results <- result{answer, err}:
 		case <-ctx.Done():

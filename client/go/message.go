@@ -23,8 +23,16 @@ const (
 	fileType      = "blob"
 )
 
-// Header is a name and a value beside a message's body.
+// Header is a name and a value that a message has beside its body.
 type Header struct{ Name, Value string }
+
+func headersOf(wire []*v1.Header) (headers []Header) {
+	headers = slices.Grow(headers, len(wire))
+	for _, header := range wire {
+		headers = append(headers, Header{header.Name, header.Value})
+	}
+	return headers
+}
 
 // Message is a received message. If [Message.Body] returns an error with a Refusal, only the nodes vouch for the other
 // fields.
@@ -35,7 +43,10 @@ type Message struct {
 	Time     time.Time
 	// User is the sender. In a room that was brought back from a backup, the admin in the header unibus-restored-by
 	// vouches for it.
-	User    string
+	User string
+	// ID is the sender's [ID], or empty. Two users may choose the same one, so a key for another system is the pair of User
+	// and ID. The messages of a [Signed] room have none.
+	ID      string
 	Headers []Header
 	// File is set if the message names a file, which [Message.Content] and [Room.GetFile] download.
 	File *File
@@ -48,6 +59,7 @@ type Message struct {
 	device     string
 	producer   []byte
 	body       []byte
+	seed       e2e.Seed
 	blob       *v1.Blob
 	unreadable *Error
 	// isLoaded is true if body is the content of the file, or loadErr the reason why it is not.
@@ -137,7 +149,7 @@ func onlyHeader(name, value string) PublishOption {
 
 // receive opens a delivered message.
 func (b *Bus) receive(
-	ctx context.Context, reader *e2e.Reader, batch *v1.DeliveryBatch, delivery *v1.Delivery, isEphemeral bool,
+	ctx context.Context, reader *e2e.Reader, batch *v1.DeliveryBatch, delivery e2e.Delivered, isEphemeral bool,
 ) (*Message, error) {
 	stored := delivery.GetMessage()
 	m := &Message{
@@ -158,23 +170,23 @@ func (b *Bus) receive(
 		Sequence:    m.Sequence,
 		IsEphemeral: isEphemeral,
 		Message:     stored,
+		Item:        delivery.Item,
 		TimeMs:      delivery.TimeMs,
 	}
 	opened, err := reader.Open(ctx, entry)
 	if fault.IsGone(err) {
 		// The loss of one room must not end a subscription to many.
-		opened = e2e.Opened{Headers: stored.Headers, Unreadable: fault.Of(err)}
+		opened = e2e.Opened{Envelope: e2e.Envelope{Headers: stored.Headers}, Unreadable: fault.Of(err)}
 	} else if err != nil {
 		return nil, err
 	}
 
 	m.User = cmp.Or(opened.Sender, m.User)
+	m.ID = opened.ID
 	m.body = opened.Body
+	m.seed = opened.Seed
 	m.unreadable = opened.Unreadable
-	m.Headers = slices.Grow(m.Headers, len(opened.Headers))
-	for _, header := range opened.Headers {
-		m.Headers = append(m.Headers, Header{header.Name, header.Value})
-	}
+	m.Headers = headersOf(opened.Headers)
 	if len(m.body) > 0 && m.Header(typeHeader) == fileType {
 		if blob := (&v1.Blob{}); proto.Unmarshal(m.body, blob) == nil {
 			m.blob = blob

@@ -61,7 +61,7 @@ func (p *pool) awaitsTurn() bool {
 	if !p.inOrder || len(p.queue) == 0 || len(p.running) > 0 {
 		return false
 	}
-	return p.order.next != place{p.queue[0].scope.room, p.queue[0].delivery.Sequence}
+	return p.order.next != place{p.queue[0].scope.room, p.queue[0].receipt.sequence}
 }
 
 // takeTurn begins the job that awaits its turn if all earlier ones are done. Otherwise it releases the queued jobs, and
@@ -73,14 +73,14 @@ func (p *pool) takeTurn(ctx context.Context) error {
 	room := first.scope.room
 	subject := first.message.Subject
 	state, err := p.stateIn(ctx, first.held.room)
-	hasTurn := err == nil && state.AckedTo >= first.delivery.Sequence
+	hasTurn := err == nil && state.AckedTo >= first.receipt.sequence
 
 	p.mu.Lock()
 	// Nothing has renewed the job meanwhile.
 	if now := time.Now(); hasTurn && now.Before(first.renewAt) {
 		p.releaseQueueIfDue(now)
 		p.order.isInDoubt = false
-		p.order.next = place{room, first.delivery.Sequence}
+		p.order.next = place{room, first.receipt.sequence}
 		p.dispatch(now)
 	} else {
 		p.releaseQueue(0)

@@ -17,10 +17,10 @@ import (
 
 // job is a message that a worker holds. The lock of the pool guards its fields, apart from those with their own.
 type job struct {
-	message  *Message
-	delivery *v1.Delivery
-	held     lease
-	scope    scope
+	message *Message
+	receipt *receipt
+	held    lease
+	scope   scope
 	// isPrefetched is true while the nodes may not count this delivery.
 	isPrefetched bool
 	renewAt      time.Time
@@ -93,9 +93,8 @@ func (p *pool) isIdle() bool { return len(p.queue)+len(p.running)+len(p.succeede
 func (p *pool) enqueue(jobs []*job) {
 	bytes := 0
 	for _, j := range jobs {
-		stored := j.delivery.GetMessage()
-		bytes += len(stored.Body)
-		for _, header := range stored.Headers {
+		bytes += len(j.message.body)
+		for _, header := range j.message.Headers {
 			bytes += len(header.Name) + len(header.Value)
 		}
 	}
@@ -181,7 +180,7 @@ func (j *job) closeSpan(err error) {
 	j.endSpan = nil
 	j.spanMu.Unlock()
 	if end != nil {
-		end(j.delivery.Sequence, err)
+		end(j.receipt.sequence, err)
 	}
 }
 
@@ -206,7 +205,7 @@ func (p *pool) finish(j *job, result outcome) (next *job) {
 	default:
 		p.vacate(j)
 		p.prefetch.noteSuccess(now.Sub(j.begunAt))
-		p.order.noteSuccess(j.scope.room, j.delivery.Sequence)
+		p.order.noteSuccess(j.scope.room, j.receipt.sequence)
 		p.succeed(j, now)
 	}
 
@@ -248,7 +247,7 @@ func (p *pool) abandon(j *job, cause error) {
 			return
 		}
 		result := abandoned(j.message, cause, p.timeout)
-		j.held.settle(context.WithoutCancel(p.lasting), v1.Settlement_OUTCOME_NAK, 0, result.reason, j.delivery)
+		j.held.settle(context.WithoutCancel(p.lasting), v1.Settlement_OUTCOME_NAK, 0, result.reason, j.receipt)
 	})
 }
 

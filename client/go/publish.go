@@ -4,9 +4,7 @@ import (
 	"bytes"
 	"context"
 	"slices"
-	"strings"
 	"time"
-	"unicode"
 	"unicode/utf8"
 
 	"unibus/internal/e2e"
@@ -15,15 +13,8 @@ import (
 	v1 "unibus/v1"
 )
 
-// The limits of docs/reference/limits.md.
-const (
-	bodyBytesMax        = 1 << 20
-	idBytesMax          = 1024
-	headersMax          = 64
-	headersBytesMax     = 16 << 10
-	headerNameBytesMax  = 128
-	headerValueBytesMax = 4 << 10
-)
+// The limit of docs/reference/limits.md.
+const bodyBytesMax = 1 << 20
 
 // PublishOption is an option of a single message.
 type PublishOption func(*publishOptions)
@@ -76,14 +67,14 @@ func publishOptionsOf(options []PublishOption, own ...PublishOption) publishOpti
 
 // ID names a message, such as by an order number. A room stores only a user's first message with an id, so the
 // message can be published again after [ErrOutcomeUnknown]. Other content under a known id fails with [ErrIDReused],
-// unless it has [KeepFirst]. The nodes can read ids.
+// unless it has [KeepFirst]. Readers get the id as [Message.ID]. In an encrypted room, the nodes get only a keyed hash.
 func ID(id string) PublishOption { return func(o *publishOptions) { o.id = &v1.MessageId{Text: id} } }
 
 // KeepFirst accepts that a repeat of an [ID] may differ from the first message, as a handler's result does if it holds a
 // timestamp. The room keeps the first message, and the repeat is acknowledged as its duplicate.
 func KeepFirst() PublishOption { return func(o *publishOptions) { o.keepsFirst = true } }
 
-// WithHeader adds a header. Headers are not encrypted, but a node cannot change those of an encrypted message.
+// WithHeader adds a header. In an encrypted room, the nodes get its name and at most a keyed hash of its value.
 // The SDK leaves out the headers of its own protocols, so a program may pass on all that it has received.
 func WithHeader(name, value string) PublishOption {
 	return func(o *publishOptions) { o.headers = append(o.headers, &v1.Header{Name: name, Value: value}) }
@@ -108,8 +99,10 @@ type Ack struct {
 // Pending is the answer to a message that is on its way. If the message fails and Wait is never called, [Bus.Close]
 // reports the failure.
 type Pending struct {
-	message *publish.Message
+	message publish.Message
 	room    *Room
+	// endSpan is nil for the part of a file.
+	endSpan func(sequence uint64, err error)
 	// judgement is nil for a message without an id.
 	judgement *judgement
 	verdict   *Comparison
@@ -123,9 +116,9 @@ type Pending struct {
 // Wait waits for the answer. If the context ends first, the message stays on its way and Wait can be called again.
 func (p *Pending) Wait(ctx context.Context) (Ack, error) {
 	p.room.bus.unseen.see(p)
-	m := p.message
+	m := &p.message
 	j := p.judgement
-	if !awaitClosed(ctx, m.Done) || j != nil && !awaitClosed(ctx, j.done) {
+	if !awaitClosed(ctx, m.Answered.Done()) || j != nil && !awaitClosed(ctx, j.given.Done()) {
 		return Ack{}, p.room.publisher.Doubt(m, fault.Ended(ctx))
 	}
 
@@ -184,34 +177,56 @@ func (r *Room) send(ctx context.Context, body []byte, o publishOptions) (Ack, er
 	return pending.Wait(ctx)
 }
 
-// submit checks and enqueues a message. Unless it fails, it calls onResult later.
-func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, onResult func(uint64, error)) (*Pending, error) {
+// submit checks and enqueues a message. Unless it fails, it calls endSpan later.
+func (r *Room) submit(ctx context.Context, body []byte, o publishOptions, endSpan func(uint64, error)) (*Pending, error) {
 	if err := r.check(body, o); err != nil {
 		return nil, err
 	}
-	m := &publish.Message{Headers: o.headers, Body: bytes.Clone(body), TTL: o.ttl, ReplyTo: o.replyTo}
+	p := &Pending{room: r, verdict: o.verdict, endSpan: endSpan}
+	m := &p.message
+	m.Headers = o.headers
+	m.Body = bytes.Clone(body)
+	m.TTL = o.ttl
+	m.ReplyTo = o.replyTo
 	m.Traceparent = o.traceparent
 	m.Upload = o.upload
-	p := &Pending{message: m, room: r, verdict: o.verdict}
-	finish := func(sequence uint64, err error) {
-		if err != nil {
-			r.bus.unseen.fail(p, err)
-		}
-		onResult(sequence, err)
-	}
-	m.OnResult = finish
+	m.Owner = (*messageOwner)(p)
+
 	if o.due != nil {
 		return p, r.submitDelayed(ctx, p, o)
 	}
 	if o.id != nil {
-		p.judgement = r.newJudgement(body, o, finish)
+		p.judgement = r.newJudgement(body, o, p)
 		m.ID = p.judgement.id
-		m.OnResult = func(uint64, error) { r.judgeAnswer(p.judgement, m) }
 	}
 	if err := r.publisher.Enqueue(ctx, m); err != nil {
 		return nil, err
 	}
 	return p, nil
+}
+
+// messageOwner keeps the method that a publisher calls out of the API of [Pending].
+type messageOwner Pending
+
+// NoteResult ends the publish, or begins the verdict on a message with an id.
+func (o *messageOwner) NoteResult() {
+	p := (*Pending)(o)
+	switch m := &p.message; {
+	case p.judgement == nil:
+		p.end(m.Sequence, m.Err)
+	case p.delayed != nil:
+		p.room.judgeDelayed(p.judgement, p.delayed, m.Err)
+	default:
+		p.room.judgeAnswer(p.judgement, m)
+	}
+}
+
+// end records the final result of a message.
+func (p *Pending) end(sequence uint64, err error) {
+	if err != nil {
+		p.room.bus.unseen.fail(p, err)
+	}
+	p.endSpan(sequence, err)
 }
 
 // check refuses a message that the nodes would refuse together with the others in its request.
@@ -220,15 +235,15 @@ func (r *Room) check(body []byte, o publishOptions) error {
 		return fault.New(fault.Invalid, "publish to "+r.Subject()+": "+problem, values...)
 	}
 	// The text of the step is built only for an error.
-	if checkHeaders("", o.headers) != nil {
-		return checkHeaders("publish to "+r.Subject(), o.headers)
+	if e2e.CheckHeaders("", o.headers) != nil {
+		return e2e.CheckHeaders("publish to "+r.Subject(), o.headers)
 	}
 
 	switch {
 	case len(body) > bodyBytesMax:
 		err := fault.Of(invalid("the body has %d bytes, which exceeds the 1 MiB limit", len(body)))
 		return fault.Advise(err, "store it with PutFile")
-	case o.id != nil && !isText(o.id.Text, idBytesMax):
+	case o.id != nil && !isText(o.id.Text, e2e.IDBytesMax):
 		return invalid("the id has %d bytes, expected 1 to 1,024 bytes of UTF-8", len(o.id.Text))
 	case o.id == nil && o.keepsFirst:
 		return invalid("found KeepFirst without an ID, expected both")
@@ -240,26 +255,6 @@ func (r *Room) check(body []byte, o publishOptions) error {
 		return invalid("the room is ephemeral, and cannot hold a delayed message; use a stored room")
 	case (o.id != nil || o.ttl != 0) && !r.info.Policy.Persist:
 		return invalid("an ephemeral room takes neither an id nor a time to live")
-	}
-	return nil
-}
-
-func checkHeaders(step string, headers []*v1.Header) error {
-	size := 0
-	for _, header := range headers {
-		size += len(header.Name) + len(header.Value)
-		if !isText(header.Name, headerNameBytesMax) || strings.ContainsFunc(header.Name, unicode.IsControl) {
-			const problem = "%s: header name %.80q: expected 1 to 128 bytes without control characters"
-			return fault.New(fault.Invalid, problem, step, header.Name)
-		}
-		if header.Value != "" && !isText(header.Value, headerValueBytesMax) {
-			const problem = "%s: header %s has %d bytes, expected up to 4 KiB of UTF-8"
-			return fault.New(fault.Invalid, problem, step, header.Name, len(header.Value))
-		}
-	}
-	if len(headers) > headersMax || size > headersBytesMax {
-		const problem = "%s: found %d headers with %d bytes, expected up to 64 with 16 KiB"
-		return fault.New(fault.Invalid, problem, step, len(headers), size)
 	}
 	return nil
 }

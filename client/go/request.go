@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"unibus/internal/e2e"
 	"unibus/internal/fault"
 	"unibus/internal/names"
 	"unibus/internal/publish"
@@ -87,7 +88,7 @@ func hasSpareHeaders(headers []*v1.Header) bool {
 	for _, header := range headers {
 		size += len(header.Name) + len(header.Value)
 	}
-	return len(headers)+spare <= headersMax && size+spareBytes <= headersBytesMax
+	return len(headers)+spare <= e2e.HeadersMax && size+spareBytes <= e2e.HeadersBytesMax
 }
 
 // listen subscribes to the room, and passes on the readable messages that belong to requests. It returns once the
@@ -153,7 +154,7 @@ func (r *Room) sendMessage(ctx context.Context, kind, id string, m *publish.Mess
 	if err := r.enqueueStep(ctx, kind, id, m); err != nil {
 		return err
 	}
-	if !awaitClosed(ctx, m.Done) {
+	if !awaitClosed(ctx, m.Answered.Done()) {
 		return r.publisher.Doubt(m, fault.Ended(ctx))
 	}
 	return m.Err
@@ -184,7 +185,7 @@ func (l *line) sendQuestion(ctx context.Context, c *call, m *publish.Message) er
 			return nil
 		case <-c.hasParts:
 			l.showParts(c)
-		case <-m.Done:
+		case <-m.Answered.Done():
 			return m.Err
 		case <-ctx.Done():
 			return l.room.publisher.Doubt(m, fault.Ended(ctx))

@@ -13,6 +13,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"unibus/internal/e2e"
 	v1 "unibus/v1"
 )
 
@@ -266,15 +267,15 @@ func TestOnlyAWillingServiceOfAnEphemeralRoomInvites(t *testing.T) {
 func TestInvitationsTakeNoHeadersFromAProgram(t *testing.T) {
 	s := newScene(t, Ephemeral())
 	go s.room.Serve(s.ctx, func(_ context.Context, m *Message) ([]byte, error) {
-		for range headersMax - 1 {
+		for range e2e.HeadersMax - 1 {
 			m.AddReplyHeader("a", "b")
 		}
 		return nil, nil
 	})
 	invite(s.room, ok(s.room.Request(s.ctx, nil)))
 
-	reply := ok(s.room.Request(s.ctx, nil, slices.Repeat([]PublishOption{WithHeader("a", "b")}, headersMax-2)...))
-	same(t, "headers", len(reply.Headers), headersMax)
+	reply := ok(s.room.Request(s.ctx, nil, slices.Repeat([]PublishOption{WithHeader("a", "b")}, e2e.HeadersMax-2)...))
+	same(t, "headers", len(reply.Headers), e2e.HeadersMax)
 }
 
 func TestAClosingBusSendsAnInvitedRequesterOn(t *testing.T) {

@@ -84,9 +84,10 @@ func (e *Entry) isDueAsSigned() bool {
 
 // writeAgain returns the write that replaces an entry by an equal one.
 func (s *State) writeAgain(entry *Entry) write {
-	w := write{kind: entry.kind, name: entry.Name, body: entry.value, times: entry.terms.Timetable}
+	w := write{kind: entry.kind, name: entry.Name, body: entry.content.Body, times: entry.terms.Timetable}
 	w.ifRevision = &entry.Revision
-	w.headers = entry.terms.Headers
+	w.headers = entry.content.Headers
+	w.messageID = entry.content.ID
 	if _, isDelay := w.times.GetTimes().(*v1.Timetable_AfterMs); isDelay {
 		// A delay would begin anew.
 		w.times = At(entry.Due).times

@@ -33,7 +33,7 @@ type results struct {
 // leased are jobs of one fetch, in order of their sequences.
 type leased struct {
 	lease
-	jobs []*v1.Delivery
+	jobs []*receipt
 }
 
 // byLease groups jobs by their fetches.
@@ -44,10 +44,10 @@ func byLease(jobs []*job) (groups []leased) {
 			at = len(groups)
 			groups = append(groups, leased{lease: j.held})
 		}
-		groups[at].jobs = append(groups[at].jobs, j.delivery)
+		groups[at].jobs = append(groups[at].jobs, j.receipt)
 	}
 	for _, group := range groups {
-		slices.SortFunc(group.jobs, func(a, b *v1.Delivery) int { return cmp.Compare(a.Sequence, b.Sequence) })
+		slices.SortFunc(group.jobs, func(a, b *receipt) int { return cmp.Compare(a.sequence, b.sequence) })
 	}
 	return groups
 }
@@ -159,7 +159,7 @@ func (p *pool) fail(j *job, result outcome) {
 	}
 	p.startCall(1, func() {
 		defer p.bus.unfinished.Add(-1)
-		j.held.settle(context.WithoutCancel(p.lasting), settlement, result.delayMs, result.reason, j.delivery)
+		j.held.settle(context.WithoutCancel(p.lasting), settlement, result.delayMs, result.reason, j.receipt)
 	})
 }
 
@@ -178,7 +178,7 @@ func (p *pool) deferBlocked(j *job, isFirst bool) {
 		if isFirst {
 			warnBlocked(j.message)
 		}
-		j.held.settle(context.WithoutCancel(p.lasting), v1.Settlement_OUTCOME_RELEASE, blockedDelayMs, "", j.delivery)
+		j.held.settle(context.WithoutCancel(p.lasting), v1.Settlement_OUTCOME_RELEASE, blockedDelayMs, "", j.receipt)
 	})
 }
 
@@ -231,8 +231,8 @@ func (p *pool) renew(group leased, outcome v1.Settlement_Outcome, jobs []*job) {
 		switch {
 		case j.slot < 0:
 			// The job has ended meanwhile, and its result may have overtaken the renewal.
-		case slices.Contains(lost, j.delivery):
-			loss := group.lossOf(j.delivery)
+		case slices.Contains(lost, j.receipt):
+			loss := group.lossOf(j.receipt)
 			j.ctx.end(loss)
 			p.abandon(j, loss)
 		default:

@@ -29,7 +29,7 @@ func TestWaitingMessagesFormRunsThatGoAndRustRead(t *testing.T) {
 			stored := ok(bus.fetchRange(ctx, room.id, ok(answer.Wait(ctx)).Sequence, 1))
 			sealed := &v1.SealedBody{}
 			done(proto.Unmarshal(stored[0].GetMessage().GetBody(), sealed))
-			if sealed.Run != nil {
+			if len(sealed.Run.Path) > 0 {
 				inRuns++
 			}
 		}

@@ -45,7 +45,7 @@ const (
 func NoDirect() WorkOption { return func(o *workOptions) { o.noDirect = true } }
 
 // Serve answers the requests of the room. Any number of services share the work, and each request goes to one of
-// them. If the handler fails, the requester gets a [ServiceError] with only the type of the error. To stream an
+// them. If the handler fails, the requester gets a [ServiceError] with the text of the error. To stream an
 // answer, the handler calls [Message.WritePart].
 //
 // When the context ends, Serve answers the requests that it has accepted and returns nil. Until about two seconds

@@ -82,7 +82,7 @@ type Entry struct {
 
 	kind       v1.StateKind
 	terms      *v1.StateTerms
-	value      []byte
+	content    e2e.Envelope
 	unreadable *Error
 }
 
@@ -92,7 +92,7 @@ func (e *Entry) Value() ([]byte, error) {
 	if e.unreadable != nil {
 		return nil, e.unreadable
 	}
-	return e.value, nil
+	return e.content.Body, nil
 }
 
 func (e *Entry) isRefusedAs(refusal e2e.Refusal) bool {
@@ -182,19 +182,17 @@ func (s *State) open(ctx context.Context, stored *v1.StateEntry, leastBasis e2e.
 		kind:      stored.Kind,
 		terms:     terms,
 	}
-	for _, header := range terms.GetHeaders() {
-		entry.Headers = append(entry.Headers, Header{header.Name, header.Value})
-	}
+	entry.Headers = headersOf(terms.GetHeaders())
 	if body := stored.Content.GetBody(); !s.isSealed(stored.Kind, body) {
 		if len(terms.GetKeyringId()) > 0 {
 			const problem = "%s is encrypted, but room %s was not when it was looked up"
 			return nil, fault.New(fault.NotEncrypted, problem, entryName(stored.Kind, stored.Name), s.room.Subject())
 		}
-		entry.value = body
+		entry.content = e2e.Envelope{Headers: terms.GetHeaders(), ID: terms.GetId(), Body: body}
 		return entry, nil
 	}
 
-	value, refusal, err := s.seals.Open(ctx, stored)
+	content, refusal, err := s.seals.Open(ctx, stored)
 	if err != nil {
 		return nil, fault.Harmless(err)
 	}
@@ -208,7 +206,8 @@ func (s *State) open(ctx context.Context, stored *v1.StateEntry, leastBasis e2e.
 	if refusal != "" {
 		entry.unreadable = refusal.OfEntry(entryName(stored.Kind, stored.Name), s.room.Subject())
 	} else {
-		entry.value = value
+		entry.content = content
+		entry.Headers = headersOf(content.Headers)
 	}
 	return entry, nil
 }
@@ -238,8 +237,8 @@ func (s *State) notePosition(position uint64) uint64 {
 	return s.position
 }
 
-// Share gives the encryption keys of the state to the members' devices that lack them, as far as this device has
-// them. It returns the number of keyrings that it gave, counted once for each device.
+// Share gives the encryption keys of the state, and the room's naming key, to the members' devices that lack them, as far as
+// this device has them. It returns the number of keyrings that it gave, counted once for each device.
 func (s *State) Share(ctx context.Context) (int, error) {
 	if !s.room.Encrypted() {
 		return 0, nil

@@ -233,6 +233,7 @@ func (s *subscription) request() *v1.SubscribeRequest {
 		Selector:    s.selector,
 		Origin:      s.origin,
 
+		TakesRuns:            true,
 		AcceptsInterruptions: !s.untilEnd,
 	}
 	// This is for a node that ignores the origin: a room without a position may have been created meanwhile.
@@ -435,17 +436,21 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 	if err := s.checkIsOnly(room); err != nil {
 		return err
 	}
+	deliveries, err := e2e.Unpack(batch)
+	if err != nil {
+		return err
+	}
 	s.subjects[room] = batch.Subject
 	s.ready()
 
-	s.reader.ReadAhead(batch.Deliveries)
+	s.reader.ReadAhead(deliveries)
 	defer s.reader.EndReadAhead()
-	for _, delivery := range batch.Deliveries {
+	for _, delivery := range deliveries {
 		next, hasPosition := s.next[room]
 		switch {
 		case ctx.Err() != nil:
 			return fault.Ended(ctx)
-		case isEphemeral && s.seen.isRepeat(nameOf(delivery)):
+		case isEphemeral && s.seen.isRepeat(nameOf(delivery.Delivery)):
 			continue
 		case isEphemeral || !hasPosition:
 		case delivery.Sequence < next:
@@ -460,7 +465,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 			return err
 		}
 		if isEphemeral {
-			s.seen.add(nameOf(delivery))
+			s.seen.add(nameOf(delivery.Delivery))
 		} else {
 			s.next[room] = delivery.Sequence + 1
 			s.lastTimeMs[room] = delivery.TimeMs
@@ -483,7 +488,7 @@ func (s *subscription) acceptBatch(ctx context.Context, batch *v1.DeliveryBatch,
 
 // open returns nil for an entry that is not a message.
 func (s *subscription) open(
-	ctx context.Context, batch *v1.DeliveryBatch, delivery *v1.Delivery, isEphemeral bool,
+	ctx context.Context, batch *v1.DeliveryBatch, delivery e2e.Delivered, isEphemeral bool,
 ) (*Message, error) {
 	switch entry := delivery.Entry.(type) {
 	case *v1.Delivery_Message:

@@ -78,7 +78,7 @@ func (r *Room) trace(ctx context.Context, o *publishOptions) {
 	if r.protection == e2e.Signed {
 		sent = append(slices.Clip(traced), longestSignature)
 	}
-	if checkHeaders("", sent) == nil {
+	if e2e.CheckHeaders("", sent) == nil {
 		o.headers = traced
 	}
 }

@@ -83,12 +83,12 @@ func (w *worker) refusalOfRoom(m *Message, err error) *Error {
 }
 
 // park defers the jobs of a room that this device refuses, and leaves the room out meanwhile.
-func (l lease) park(ctx context.Context, refusal *Error, jobs []*v1.Delivery) {
+func (l lease) park(ctx context.Context, refusal *Error, jobs []*receipt) {
 	batch := l.fetched.Batch
 	id := string(batch.RoomId)
 	fault.Warn("ROOM_REFUSED", "a room is parked for 30 s, and its jobs wait", "room", batch.Subject, "error", refusal)
 	l.parked[id] = parking{batch.Subject, time.Now().Add(deferralMs * time.Millisecond)}
-	l.deferred = &deferral{place{id, jobs[0].Sequence}, refusal}
+	l.deferred = &deferral{place{id, jobs[0].sequence}, refusal}
 	l.reader.Forget(id)
 	l.settle(ctx, v1.Settlement_OUTCOME_RELEASE, deferralMs, "", jobs...)
 }
@@ -102,7 +102,7 @@ func (l lease) settleUnreadable(ctx context.Context, jobs []*Message) error {
 		if err := m.unreadable; err.Code == fault.Corrupt {
 			fault.Warn("JOB_UNVERIFIED", "a job has failed verification, and becomes a dead letter", "error", err)
 			reason := e2e.Refusal(err.Refusal).Reason()
-			l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, reason, &v1.Delivery{Sequence: m.Sequence})
+			l.settle(ctx, v1.Settlement_OUTCOME_TERM, 0, reason, &receipt{sequence: m.Sequence})
 			continue
 		}
 		keyless = append(keyless, m)

@@ -163,9 +163,9 @@ func (u *upload) add(ctx context.Context, sealed []byte, isLast bool) error {
 		return refusal
 	}
 
-	pending := &Pending{message: &publish.Message{Body: sealed, IsPart: true}, room: u.room}
+	pending := &Pending{message: publish.Message{Body: sealed, IsPart: true}, room: u.room}
 	pending.message.Upload = u.position()
-	if err := u.room.publisher.Enqueue(ctx, pending.message); err != nil {
+	if err := u.room.publisher.Enqueue(ctx, &pending.message); err != nil {
 		return err
 	}
 	u.sentParts.Add(1)

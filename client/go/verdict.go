@@ -52,12 +52,13 @@ type judgement struct {
 	keepsFirst bool
 	// wantsVerdict is true if the program has passed [Verdict].
 	wantsVerdict bool
-	onResult     func(sequence uint64, err error)
+	// pending is nil for a file that was not sent.
+	pending *Pending
 	// release ends the wait of [Bus.Close] for a comparison.
 	release func()
 
-	// The result is set when done is closed.
-	done      chan struct{}
+	// The result is set before given.
+	given     publish.Signal
 	sequence  uint64
 	isSkipped bool
 	content   Comparison
@@ -80,14 +81,13 @@ type quietPeriod struct {
 
 // newJudgement prepares the verdict on a message with an id. The id gets a digest unless the nodes can compare the
 // message itself.
-func (r *Room) newJudgement(body []byte, o publishOptions, onResult func(uint64, error)) *judgement {
+func (r *Room) newJudgement(body []byte, o publishOptions, pending *Pending) *judgement {
 	j := &judgement{
-		id:           &v1.MessageId{Text: o.id.Text},
+		id:           o.id,
 		isFile:       o.fileHash != nil,
 		keepsFirst:   o.keepsFirst,
 		wantsVerdict: o.verdict != nil,
-		onResult:     onResult,
-		done:         make(chan struct{}),
+		pending:      pending,
 	}
 	switch {
 	case j.isFile:
@@ -136,10 +136,10 @@ func (r *Room) queueComparison(j *judgement) {
 
 // compareSkipped gives the verdict on a file that was not sent, because the message at a sequence has its id.
 func (r *Room) compareSkipped(ctx context.Context, sequence uint64, o publishOptions) error {
-	j := r.newJudgement(nil, o, func(uint64, error) {})
+	j := r.newJudgement(nil, o, nil)
 	j.sequence, j.isSkipped = sequence, true
 	r.queueComparison(j)
-	if !awaitClosed(ctx, j.done) {
+	if !awaitClosed(ctx, j.given.Done()) {
 		return fault.Ended(ctx)
 	}
 	if j.err == nil && o.verdict != nil {
@@ -211,9 +211,21 @@ func (r *Room) notCompared(cause error) error {
 
 // findIDs returns what the room remembers about the ids.
 func (r *Room) findIDs(ctx context.Context, duplicates []*judgement) ([]*v1.FoundId, error) {
+	var namer *e2e.Namer
+	if r.Encrypted() {
+		var err error
+		if namer, err = r.bus.keys.Namer(ctx, r.id); err != nil {
+			return nil, err
+		}
+	}
+
 	request := &v1.PublishRequest{RoomId: []byte(r.id)}
 	for _, j := range duplicates {
-		request.FindIds = append(request.FindIds, j.id)
+		id := j.id
+		if namer != nil {
+			id = namer.HideID(id, e2e.MessageID)
+		}
+		request.FindIds = append(request.FindIds, id)
 	}
 	answer, err := v1.NewMessageServiceClient(r.bus.conn).Publish(ctx, request)
 	return answer.GetFoundIds(), err
@@ -302,8 +314,10 @@ func (r *Room) conclude(j *judgement, content Comparison) {
 // finish passes the result to the waiting callers.
 func (j *judgement) finish(err error) {
 	j.err = err
-	j.onResult(j.sequence, err)
-	close(j.done)
+	if j.pending != nil {
+		j.pending.end(j.sequence, err)
+	}
+	j.given.Set()
 }
 
 func (r *Room) warnUnchecked(j *judgement) {

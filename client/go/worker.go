@@ -202,8 +202,8 @@ func (p *pool) fill(ctx context.Context, room string, waitMs uint64) (int, error
 		p.mu.Unlock()
 	}
 	jobs := make([]*job, 0, len(answer.Deliveries))
-	count, err := p.open(ctx, room, request, answer, func(held lease, m *Message, delivery *v1.Delivery) {
-		j := &job{message: m, delivery: delivery, held: held, scope: scope{room: m.room}}
+	count, err := p.open(ctx, room, request, answer, func(held lease, m *Message, taken *receipt) {
+		j := &job{message: m, receipt: taken, held: held, scope: scope{room: m.room}}
 		if !p.inOrder {
 			j.scope = scopeOf(m, answer.KeyHeader)
 		}
@@ -357,12 +357,13 @@ func (w *worker) round(
 
 func (w *worker) newFetch(room string, count int, waitMs uint64) *v1.FetchRequest {
 	return &v1.FetchRequest{
-		Room:     names.ByID(room),
-		Name:     w.name,
-		CountMax: uint32(count),
-		WaitMs:   waitMs,
-		FetchId:  rand.Uint64() | 1,
-		WorkerId: w.id,
+		Room:      names.ByID(room),
+		Name:      w.name,
+		CountMax:  uint32(count),
+		WaitMs:    waitMs,
+		FetchId:   rand.Uint64() | 1,
+		WorkerId:  w.id,
+		TakesRuns: true,
 	}
 }
 
@@ -386,14 +387,14 @@ func (w *worker) send(ctx context.Context, request *v1.FetchRequest) (*v1.FetchR
 // open passes the readable jobs of a fetch to accept, settles the others, and returns the number of all.
 func (w *worker) open(
 	ctx context.Context, room string, request *v1.FetchRequest, answer *v1.FetchResponse,
-	accept func(lease, *Message, *v1.Delivery),
+	accept func(lease, *Message, *receipt),
 ) (_ int, err error) {
 	lasting, cancel := outlast(ctx)
 	defer cancel()
 	w.noteMissed(ctx, room, answer)
-	deliveries := answer.GetBatch().GetDeliveries()
+	deliveries, err := e2e.Unpack(answer.GetBatch())
 	if len(deliveries) == 0 {
-		return 0, nil
+		return 0, err
 	}
 	if string(answer.Batch.RoomId) != room || len(deliveries) > int(request.CountMax) || len(answer.Deliveries) != len(deliveries) {
 		return 0, fault.New(fault.Corrupt, "fetch from %s: a node has delivered the wrong jobs", w.filter)
@@ -408,16 +409,17 @@ func (w *worker) open(
 
 	// A slow job keeps its lease, and must not keep the rest of its batch in memory.
 	answer.Batch.Deliveries = nil
+	receipts := receiptsOf(deliveries)
 	held := lease{w, request.Room, answer}
-	var lost []*v1.Delivery
+	var lost []*receipt
 	if answer.Confirm && ctx.Err() == nil {
-		lost, err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", deliveries...)
+		lost, err = held.report(lasting, v1.Settlement_OUTCOME_IN_PROGRESS, 0, "", receipts...)
 	}
 	w.reader.ReadAhead(deliveries)
 	defer w.reader.EndReadAhead()
 	var unreadable []*Message
 	for i, delivery := range deliveries {
-		if slices.Contains(lost, delivery) {
+		if slices.Contains(lost, receipts[i]) {
 			continue
 		}
 		var m *Message
@@ -425,12 +427,12 @@ func (w *worker) open(
 			m, err = w.bus.receive(lasting, w.reader, answer.Batch, delivery, false)
 		}
 		if refusal := w.refusalOfRoom(m, err); refusal != nil {
-			held.park(lasting, refusal, deliveries[i:])
+			held.park(lasting, refusal, receipts[i:])
 			err = nil
 			break
 		}
 		if m == nil {
-			held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, 0, "", deliveries[i:]...)
+			held.settle(lasting, v1.Settlement_OUTCOME_RELEASE, 0, "", receipts[i:]...)
 			break
 		}
 		if w.deferred != nil && w.deferred.place == (place{room, m.Sequence}) {
@@ -443,7 +445,8 @@ func (w *worker) open(
 
 		m.setHistory(answer.GetHistory())
 		m.Deliveries = int(answer.Deliveries[i])
-		accept(held, m, delivery)
+		receipts[i].seed = m.seed
+		accept(held, m, receipts[i])
 	}
 	return len(deliveries), cmp.Or(err, held.settleUnreadable(lasting, unreadable))
 }

@@ -87,6 +87,8 @@ type write struct {
 	isRemoval bool
 	// id is set for a delayed message that the room takes only once.
 	id *v1.MessageId
+	// messageID is the id that the readers of a delayed message get.
+	messageID string
 	// verifiedTTLMs is the time to live that a put with keepExpiry signs. If it is 0, the nodes state that time.
 	verifiedTTLMs uint64
 }
@@ -113,7 +115,7 @@ func (w write) check() error {
 	case w.ttl != nil && *w.ttl <= 0:
 		return fault.New(fault.Invalid, "%s: its time to live is %v, expected a positive one", what, *w.ttl)
 	default:
-		return checkHeaders(what, w.headers)
+		return e2e.CheckHeaders(what, w.headers)
 	}
 }
 
@@ -124,7 +126,7 @@ func millis(d time.Duration) uint64 {
 
 // commit makes a write, and turns an outcome that has changed nothing into an error.
 func (s *State) commit(ctx context.Context, w write) (Written, error) {
-	answer, err := s.decide(ctx, w)
+	answer, err := s.decide(ctx, &w)
 	if err != nil {
 		return Written{}, err
 	}
@@ -189,26 +191,29 @@ func (s *State) scheduleStartMs(ctx context.Context, w write) (uint64, error) {
 	return nowMs, nil
 }
 
-// decide sends a write until the nodes have decided it.
-func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, error) {
+// decide sends a write until the nodes have decided it. A delayed message with an id gets its keyed name here.
+func (s *State) decide(ctx context.Context, w *write) (*v1.WriteStateResponse, error) {
 	if err := w.check(); err != nil {
 		return nil, err
 	}
 	terms := &v1.StateTerms{TtlMs: w.verifiedTTLMs, Timetable: w.times, Headers: w.headers}
+	if s.room.protection != e2e.Signed {
+		terms.Id = w.messageID
+	}
 	if w.ttl != nil {
 		terms.TtlMs = millis(*w.ttl)
 	}
 	if w.kind == scheduleKind {
 		var err error
-		if terms.SignedMs, err = s.scheduleStartMs(ctx, w); err != nil {
+		if terms.SignedMs, err = s.scheduleStartMs(ctx, *w); err != nil {
 			return nil, err
 		}
 	}
 	switch {
 	case w.isRemoval:
-		return s.send(ctx, w, nil)
+		return s.send(ctx, *w, nil)
 	case !s.isSealed(w.kind, w.body):
-		return s.send(ctx, w, &v1.StateContent{Terms: terms, Body: w.body})
+		return s.send(ctx, *w, &v1.StateContent{Terms: terms, Body: w.body})
 	case w.kind == keyKind:
 		terms.Basis = s.notePosition(0)
 	}
@@ -216,18 +221,25 @@ func (s *State) decide(ctx context.Context, w write) (*v1.WriteStateResponse, er
 }
 
 // sendSealed seals the content again whenever the room's members or the key have changed meanwhile.
-func (s *State) sendSealed(ctx context.Context, w write, terms *v1.StateTerms) (*v1.WriteStateResponse, error) {
+func (s *State) sendSealed(ctx context.Context, w *write, terms *v1.StateTerms) (*v1.WriteStateResponse, error) {
 	for begun := time.Now(); time.Since(begun) < s.conn.Patience; {
+		attempt, namer, err := s.hideID(ctx, *w)
+		if err != nil {
+			return nil, fault.Harmless(err)
+		}
+		w.name = attempt.name
+
 		var answer *v1.WriteStateResponse
-		sealed, err := s.seals.Seal(ctx, w.kind, w.name, terms, w.body)
+		sealed, err := s.seals.Seal(ctx, w.kind, w.name, terms, w.body, namer)
 		if err == nil {
-			answer, err = s.send(ctx, w, sealed.Content)
+			answer, err = s.send(ctx, attempt, sealed.Content)
 		} else {
 			err = fault.Harmless(err)
 		}
 		switch {
 		case errors.Is(err, fault.EpochStale):
 			// Only the log gives this refusal, and remembers it, so an earlier attempt has not been applied either.
+			namer.NoteRefusal()
 			if err := s.seals.Renew(ctx, sealed); err != nil && !errors.Is(err, fault.EpochStale) {
 				return nil, fault.Harmless(err)
 			}
@@ -246,6 +258,20 @@ func (s *State) sendSealed(ctx context.Context, w write, terms *v1.StateTerms) (
 	}
 	const problem = "%s was not written, because others changed it or the room's members during each attempt"
 	return nil, fault.New(fault.Overloaded, problem, entryName(w.kind, w.name))
+}
+
+// hideID returns a write with the id and the name that the nodes get, and the namer for its headers. The namer is nil unless
+// the write needs one.
+func (s *State) hideID(ctx context.Context, w write) (write, *e2e.Namer, error) {
+	if !s.room.Encrypted() || w.kind != scheduleKind || w.id == nil && !e2e.HasHidden(w.headers) {
+		return w, nil, nil
+	}
+	namer, err := s.room.bus.keys.Namer(ctx, s.room.id)
+	if err == nil && w.id != nil {
+		w.name = namer.DelayedName(w.id.Text)
+		w.id = namer.HideID(w.id, e2e.ScheduleID)
+	}
+	return w, namer, err
 }
 
 // stateWriter sends one write at a time, with rising numbers, so that the nodes recognise a repeated one.

@@ -1214,7 +1214,7 @@ type DeadMessage struct {
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	// Number of its deliveries.
 	Deliveries uint32 `protobuf:"varint,2,opt,name=deliveries,proto3" json:"deliveries,omitempty"`
-	// Why it failed, as its last receiver said; empty if its time ran out.
+	// Why it failed, as its last receiver said (see FailureReason); empty if its time ran out.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Time of the failure, milliseconds since the Unix epoch, log time, or 0 if that is not known.
 	FailedMs      uint64 `protobuf:"varint,4,opt,name=failed_ms,json=failedMs,proto3" json:"failed_ms,omitempty"`
@@ -1404,7 +1404,9 @@ type FetchRequest struct {
 	// results ignores `wait_ms` and does not wait, and its empty answer does not prove that no message is ready.
 	Settlements []*Settlement `protobuf:"bytes,11,rep,name=settlements,proto3" json:"settlements,omitempty"`
 	// FetchResponse.history of the messages in `settlements`, as in AckRequest.
-	History       *uint64 `protobuf:"fixed64,12,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	History *uint64 `protobuf:"fixed64,12,opt,name=history,proto3,oneof" json:"history,omitempty"`
+	// The caller reads Delivery.run.
+	TakesRuns     bool `protobuf:"varint,13,opt,name=takes_runs,json=takesRuns,proto3" json:"takes_runs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1523,12 +1525,19 @@ func (x *FetchRequest) GetHistory() uint64 {
 	return 0
 }
 
+func (x *FetchRequest) GetTakesRuns() bool {
+	if x != nil {
+		return x.TakesRuns
+	}
+	return false
+}
+
 // The delivered messages; empty if there were none in time.
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The messages, ascending by sequence; there may be gaps between them.
 	Batch *DeliveryBatch `protobuf:"bytes,1,opt,name=batch,proto3" json:"batch,omitempty"`
-	// Number of deliveries of each message, this one included.
+	// Number of deliveries of each message, this one included. A run has one for each of its messages.
 	Deliveries []uint32 `protobuf:"varint,2,rep,packed,name=deliveries,proto3" json:"deliveries,omitempty"`
 	// Time until which they belong to the caller, milliseconds since the Unix epoch, log time.
 	UntilMs uint64 `protobuf:"varint,3,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
@@ -1787,7 +1796,8 @@ type FailureReason struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The message.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// The reason; its first 200 characters are kept.
+	// The reason; its first 200 characters are kept. In an encrypted room, it is "encrypted:" and its ciphertext in base64,
+	// of which 1,200 characters are kept; see docs/internals/encryption.md.
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2805,7 +2815,7 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x15RemoveConsumerRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"\x18\n" +
-	"\x16RemoveConsumerResponse\"\xa5\x03\n" +
+	"\x16RemoveConsumerResponse\"\xc4\x03\n" +
 	"\fFetchRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x1b\n" +
@@ -2819,7 +2829,9 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\x14without_admin_rights\x18\n" +
 	" \x01(\bR\x12withoutAdminRights\x127\n" +
 	"\vsettlements\x18\v \x03(\v2\x15.unibus.v1.SettlementR\vsettlements\x12\x1d\n" +
-	"\ahistory\x18\f \x01(\x06H\x00R\ahistory\x88\x01\x01B\n" +
+	"\ahistory\x18\f \x01(\x06H\x00R\ahistory\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"takes_runs\x18\r \x01(\bR\ttakesRunsB\n" +
 	"\n" +
 	"\b_history\"\xdf\x02\n" +
 	"\rFetchResponse\x12.\n" +

@@ -42,7 +42,9 @@ type KeyringTerms struct {
 	AudienceHash []byte `protobuf:"bytes,7,opt,name=audience_hash,json=audienceHash,proto3" json:"audience_hash,omitempty"`
 	// The keyring seals the room's state (see StateService), and no other messages. Later members are given it while it
 	// is in use.
-	IsForState    bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
+	IsForState bool `protobuf:"varint,8,opt,name=is_for_state,json=isForState,proto3" json:"is_for_state,omitempty"`
+	// With `is_for_state`: a *naming keyring*, which seals nothing. Its secret is random, and is wrapped for its writer too.
+	IsForNames    bool `protobuf:"varint,9,opt,name=is_for_names,json=isForNames,proto3" json:"is_for_names,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -129,6 +131,13 @@ func (x *KeyringTerms) GetAudienceHash() []byte {
 func (x *KeyringTerms) GetIsForState() bool {
 	if x != nil {
 		return x.IsForState
+	}
+	return false
+}
+
+func (x *KeyringTerms) GetIsForNames() bool {
+	if x != nil {
+		return x.IsForNames
 	}
 	return false
 }
@@ -640,7 +649,11 @@ type PutKeyringRequest struct {
 	// At most 1,000. Those for devices that are not active are dropped.
 	Wraps []*Wrap `protobuf:"bytes,3,rep,name=wraps,proto3" json:"wraps,omitempty"`
 	// True if another request follows with more wraps. No message may use the keyring before the last request.
-	HasMore       bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	HasMore bool `protobuf:"varint,4,opt,name=has_more,json=hasMore,proto3" json:"has_more,omitempty"`
+	// For a naming keyring: the id of the room's present one (32 bytes), or empty if it has none. The keyring takes its
+	// place with the last request. Another id is refused (EPOCH_STALE), and so is a replacement while the room may remember
+	// an id that was hashed under the present one (FORBIDDEN).
+	Replaces      []byte `protobuf:"bytes,5,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -701,6 +714,13 @@ func (x *PutKeyringRequest) GetHasMore() bool {
 		return x.HasMore
 	}
 	return false
+}
+
+func (x *PutKeyringRequest) GetReplaces() []byte {
+	if x != nil {
+		return x.Replaces
+	}
+	return nil
 }
 
 // The keyring is stored.
@@ -859,6 +879,116 @@ func (x *GetKeyringResponse) GetTicket() []byte {
 	return nil
 }
 
+// Requests the naming keyring of a room.
+type GetNamingKeyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The room.
+	Room          *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetNamingKeyRequest) Reset() {
+	*x = GetNamingKeyRequest{}
+	mi := &file_unibus_v1_keyring_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetNamingKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetNamingKeyRequest) ProtoMessage() {}
+
+func (x *GetNamingKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_keyring_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetNamingKeyRequest.ProtoReflect.Descriptor instead.
+func (*GetNamingKeyRequest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *GetNamingKeyRequest) GetRoom() *RoomRef {
+	if x != nil {
+		return x.Room
+	}
+	return nil
+}
+
+// The naming keyring of a room.
+type GetNamingKeyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// With the caller's wraps. Not set if the room has none, or if the caller is a guest.
+	Keyring *StoredKeyring `protobuf:"bytes,1,opt,name=keyring,proto3" json:"keyring,omitempty"`
+	// Some reader has not been given the keyring; see FindMissingWraps.
+	LacksWraps bool `protobuf:"varint,2,opt,name=lacks_wraps,json=lacksWraps,proto3" json:"lacks_wraps,omitempty"`
+	// Milliseconds for which the room may still remember ids that were stored readable; see MessageId.readable_hashes.
+	ReadableIdsMs uint64 `protobuf:"varint,3,opt,name=readable_ids_ms,json=readableIdsMs,proto3" json:"readable_ids_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetNamingKeyResponse) Reset() {
+	*x = GetNamingKeyResponse{}
+	mi := &file_unibus_v1_keyring_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetNamingKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetNamingKeyResponse) ProtoMessage() {}
+
+func (x *GetNamingKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_keyring_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetNamingKeyResponse.ProtoReflect.Descriptor instead.
+func (*GetNamingKeyResponse) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *GetNamingKeyResponse) GetKeyring() *StoredKeyring {
+	if x != nil {
+		return x.Keyring
+	}
+	return nil
+}
+
+func (x *GetNamingKeyResponse) GetLacksWraps() bool {
+	if x != nil {
+		return x.LacksWraps
+	}
+	return false
+}
+
+func (x *GetNamingKeyResponse) GetReadableIdsMs() uint64 {
+	if x != nil {
+		return x.ReadableIdsMs
+	}
+	return 0
+}
+
 // Requests a page of keyrings.
 type ListKeyringsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -872,7 +1002,7 @@ type ListKeyringsRequest struct {
 
 func (x *ListKeyringsRequest) Reset() {
 	*x = ListKeyringsRequest{}
-	mi := &file_unibus_v1_keyring_proto_msgTypes[12]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -884,7 +1014,7 @@ func (x *ListKeyringsRequest) String() string {
 func (*ListKeyringsRequest) ProtoMessage() {}
 
 func (x *ListKeyringsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_keyring_proto_msgTypes[12]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -897,7 +1027,7 @@ func (x *ListKeyringsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyringsRequest.ProtoReflect.Descriptor instead.
 func (*ListKeyringsRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListKeyringsRequest) GetRoom() *RoomRef {
@@ -925,7 +1055,7 @@ type ListKeyringsResponse struct {
 
 func (x *ListKeyringsResponse) Reset() {
 	*x = ListKeyringsResponse{}
-	mi := &file_unibus_v1_keyring_proto_msgTypes[13]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -937,7 +1067,7 @@ func (x *ListKeyringsResponse) String() string {
 func (*ListKeyringsResponse) ProtoMessage() {}
 
 func (x *ListKeyringsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_keyring_proto_msgTypes[13]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -950,7 +1080,7 @@ func (x *ListKeyringsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeyringsResponse.ProtoReflect.Descriptor instead.
 func (*ListKeyringsResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListKeyringsResponse) GetKeyrings() []*StoredKeyring {
@@ -976,7 +1106,7 @@ type AddWrapsRequest struct {
 
 func (x *AddWrapsRequest) Reset() {
 	*x = AddWrapsRequest{}
-	mi := &file_unibus_v1_keyring_proto_msgTypes[14]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -988,7 +1118,7 @@ func (x *AddWrapsRequest) String() string {
 func (*AddWrapsRequest) ProtoMessage() {}
 
 func (x *AddWrapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_keyring_proto_msgTypes[14]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1001,7 +1131,7 @@ func (x *AddWrapsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddWrapsRequest.ProtoReflect.Descriptor instead.
 func (*AddWrapsRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AddWrapsRequest) GetRoom() *RoomRef {
@@ -1034,7 +1164,7 @@ type AddWrapsResponse struct {
 
 func (x *AddWrapsResponse) Reset() {
 	*x = AddWrapsResponse{}
-	mi := &file_unibus_v1_keyring_proto_msgTypes[15]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1046,7 +1176,7 @@ func (x *AddWrapsResponse) String() string {
 func (*AddWrapsResponse) ProtoMessage() {}
 
 func (x *AddWrapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_keyring_proto_msgTypes[15]
+	mi := &file_unibus_v1_keyring_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1059,14 +1189,14 @@ func (x *AddWrapsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddWrapsResponse.ProtoReflect.Descriptor instead.
 func (*AddWrapsResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_keyring_proto_rawDescGZIP(), []int{17}
 }
 
 var File_unibus_v1_keyring_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\n" +
-	"\x17unibus/v1/keyring.proto\x12\tunibus.v1\x1a\x16unibus/v1/device.proto\x1a\x14unibus/v1/keys.proto\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\x1a\x14unibus/v1/user.proto\"\xf9\x01\n" +
+	"\x17unibus/v1/keyring.proto\x12\tunibus.v1\x1a\x16unibus/v1/device.proto\x1a\x14unibus/v1/keys.proto\x1a\x14unibus/v1/room.proto\x1a\x16unibus/v1/signed.proto\x1a\x14unibus/v1/user.proto\"\x9b\x02\n" +
 	"\fKeyringTerms\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +
@@ -1077,7 +1207,9 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\frecovered_ms\x18\x06 \x01(\x04R\vrecoveredMs\x12#\n" +
 	"\raudience_hash\x18\a \x01(\fR\faudienceHash\x12 \n" +
 	"\fis_for_state\x18\b \x01(\bR\n" +
-	"isForState\"q\n" +
+	"isForState\x12 \n" +
+	"\fis_for_names\x18\t \x01(\bR\n" +
+	"isForNames\"q\n" +
 	"\aKeyring\x12-\n" +
 	"\x05terms\x18\x01 \x01(\v2\x17.unibus.v1.KeyringTermsR\x05terms\x12\x14\n" +
 	"\x05check\x18\x02 \x01(\fR\x05check\x12!\n" +
@@ -1120,12 +1252,13 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"keyring_id\x18\x05 \x01(\fR\tkeyringId\x123\n" +
 	"\amembers\x18\x06 \x03(\v2\x19.unibus.v1.AudienceMemberR\amembers\x12&\n" +
 	"\x0fnext_page_token\x18\a \x01(\tR\rnextPageToken\x12@\n" +
-	"\vinvitations\x18\b \x03(\v2\x1e.unibus.v1.RoomInvitationProofR\vinvitations\"\xaf\x01\n" +
+	"\vinvitations\x18\b \x03(\v2\x1e.unibus.v1.RoomInvitationProofR\vinvitations\"\xcb\x01\n" +
 	"\x11PutKeyringRequest\x12+\n" +
 	"\akeyring\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\akeyring\x12+\n" +
 	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12%\n" +
 	"\x05wraps\x18\x03 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\x12\x19\n" +
-	"\bhas_more\x18\x04 \x01(\bR\ahasMore\"\x14\n" +
+	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x1a\n" +
+	"\breplaces\x18\x05 \x01(\fR\breplaces\"\x14\n" +
 	"\x12PutKeyringResponse\"y\n" +
 	"\x11GetKeyringRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x1d\n" +
@@ -1135,7 +1268,14 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"session_id\x18\x03 \x01(\fR\tsessionId\"`\n" +
 	"\x12GetKeyringResponse\x122\n" +
 	"\akeyring\x18\x01 \x01(\v2\x18.unibus.v1.StoredKeyringR\akeyring\x12\x16\n" +
-	"\x06ticket\x18\x02 \x01(\fR\x06ticket\"S\n" +
+	"\x06ticket\x18\x02 \x01(\fR\x06ticket\"=\n" +
+	"\x13GetNamingKeyRequest\x12&\n" +
+	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\"\x93\x01\n" +
+	"\x14GetNamingKeyResponse\x122\n" +
+	"\akeyring\x18\x01 \x01(\v2\x18.unibus.v1.StoredKeyringR\akeyring\x12\x1f\n" +
+	"\vlacks_wraps\x18\x02 \x01(\bR\n" +
+	"lacksWraps\x12&\n" +
+	"\x0freadable_ids_ms\x18\x03 \x01(\x04R\rreadableIdsMs\"S\n" +
 	"\x13ListKeyringsRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x14\n" +
 	"\x05after\x18\x02 \x01(\fR\x05after\"L\n" +
@@ -1145,13 +1285,14 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12%\n" +
 	"\x05wraps\x18\x02 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\x12&\n" +
 	"\x0fall_history_for\x18\x03 \x01(\tR\rallHistoryFor\"\x12\n" +
-	"\x10AddWrapsResponse2\x8a\x03\n" +
+	"\x10AddWrapsResponse2\xdb\x03\n" +
 	"\x0eKeyringService\x12L\n" +
 	"\vGetAudience\x12\x1d.unibus.v1.GetAudienceRequest\x1a\x1e.unibus.v1.GetAudienceResponse\x12I\n" +
 	"\n" +
 	"PutKeyring\x12\x1c.unibus.v1.PutKeyringRequest\x1a\x1d.unibus.v1.PutKeyringResponse\x12I\n" +
 	"\n" +
 	"GetKeyring\x12\x1c.unibus.v1.GetKeyringRequest\x1a\x1d.unibus.v1.GetKeyringResponse\x12O\n" +
+	"\fGetNamingKey\x12\x1e.unibus.v1.GetNamingKeyRequest\x1a\x1f.unibus.v1.GetNamingKeyResponse\x12O\n" +
 	"\fListKeyrings\x12\x1e.unibus.v1.ListKeyringsRequest\x1a\x1f.unibus.v1.ListKeyringsResponse\x12C\n" +
 	"\bAddWraps\x12\x1a.unibus.v1.AddWrapsRequest\x1a\x1b.unibus.v1.AddWrapsResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
@@ -1168,7 +1309,7 @@ func file_unibus_v1_keyring_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_keyring_proto_rawDescData
 }
 
-var file_unibus_v1_keyring_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_unibus_v1_keyring_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_unibus_v1_keyring_proto_goTypes = []any{
 	(*KeyringTerms)(nil),          // 0: unibus.v1.KeyringTerms
 	(*Keyring)(nil),               // 1: unibus.v1.Keyring
@@ -1182,54 +1323,60 @@ var file_unibus_v1_keyring_proto_goTypes = []any{
 	(*PutKeyringResponse)(nil),    // 9: unibus.v1.PutKeyringResponse
 	(*GetKeyringRequest)(nil),     // 10: unibus.v1.GetKeyringRequest
 	(*GetKeyringResponse)(nil),    // 11: unibus.v1.GetKeyringResponse
-	(*ListKeyringsRequest)(nil),   // 12: unibus.v1.ListKeyringsRequest
-	(*ListKeyringsResponse)(nil),  // 13: unibus.v1.ListKeyringsResponse
-	(*AddWrapsRequest)(nil),       // 14: unibus.v1.AddWrapsRequest
-	(*AddWrapsResponse)(nil),      // 15: unibus.v1.AddWrapsResponse
-	(*DeviceName)(nil),            // 16: unibus.v1.DeviceName
-	(*Signed)(nil),                // 17: unibus.v1.Signed
-	(*ActorProof)(nil),            // 18: unibus.v1.ActorProof
-	(*RoomRef)(nil),               // 19: unibus.v1.RoomRef
-	(*User)(nil),                  // 20: unibus.v1.User
-	(*GetDeviceListResponse)(nil), // 21: unibus.v1.GetDeviceListResponse
-	(*ReadRosterResponse)(nil),    // 22: unibus.v1.ReadRosterResponse
-	(*RoomInvitationProof)(nil),   // 23: unibus.v1.RoomInvitationProof
+	(*GetNamingKeyRequest)(nil),   // 12: unibus.v1.GetNamingKeyRequest
+	(*GetNamingKeyResponse)(nil),  // 13: unibus.v1.GetNamingKeyResponse
+	(*ListKeyringsRequest)(nil),   // 14: unibus.v1.ListKeyringsRequest
+	(*ListKeyringsResponse)(nil),  // 15: unibus.v1.ListKeyringsResponse
+	(*AddWrapsRequest)(nil),       // 16: unibus.v1.AddWrapsRequest
+	(*AddWrapsResponse)(nil),      // 17: unibus.v1.AddWrapsResponse
+	(*DeviceName)(nil),            // 18: unibus.v1.DeviceName
+	(*Signed)(nil),                // 19: unibus.v1.Signed
+	(*ActorProof)(nil),            // 20: unibus.v1.ActorProof
+	(*RoomRef)(nil),               // 21: unibus.v1.RoomRef
+	(*User)(nil),                  // 22: unibus.v1.User
+	(*GetDeviceListResponse)(nil), // 23: unibus.v1.GetDeviceListResponse
+	(*ReadRosterResponse)(nil),    // 24: unibus.v1.ReadRosterResponse
+	(*RoomInvitationProof)(nil),   // 25: unibus.v1.RoomInvitationProof
 }
 var file_unibus_v1_keyring_proto_depIdxs = []int32{
 	0,  // 0: unibus.v1.Keyring.terms:type_name -> unibus.v1.KeyringTerms
-	16, // 1: unibus.v1.Wrap.to:type_name -> unibus.v1.DeviceName
-	17, // 2: unibus.v1.StoredKeyring.keyring:type_name -> unibus.v1.Signed
-	18, // 3: unibus.v1.StoredKeyring.actor:type_name -> unibus.v1.ActorProof
-	19, // 4: unibus.v1.GetAudienceRequest.room:type_name -> unibus.v1.RoomRef
-	20, // 5: unibus.v1.AudienceMember.user:type_name -> unibus.v1.User
-	21, // 6: unibus.v1.AudienceMember.devices:type_name -> unibus.v1.GetDeviceListResponse
-	22, // 7: unibus.v1.GetAudienceResponse.roster:type_name -> unibus.v1.ReadRosterResponse
+	18, // 1: unibus.v1.Wrap.to:type_name -> unibus.v1.DeviceName
+	19, // 2: unibus.v1.StoredKeyring.keyring:type_name -> unibus.v1.Signed
+	20, // 3: unibus.v1.StoredKeyring.actor:type_name -> unibus.v1.ActorProof
+	21, // 4: unibus.v1.GetAudienceRequest.room:type_name -> unibus.v1.RoomRef
+	22, // 5: unibus.v1.AudienceMember.user:type_name -> unibus.v1.User
+	23, // 6: unibus.v1.AudienceMember.devices:type_name -> unibus.v1.GetDeviceListResponse
+	24, // 7: unibus.v1.GetAudienceResponse.roster:type_name -> unibus.v1.ReadRosterResponse
 	6,  // 8: unibus.v1.GetAudienceResponse.members:type_name -> unibus.v1.AudienceMember
-	23, // 9: unibus.v1.GetAudienceResponse.invitations:type_name -> unibus.v1.RoomInvitationProof
-	17, // 10: unibus.v1.PutKeyringRequest.keyring:type_name -> unibus.v1.Signed
-	18, // 11: unibus.v1.PutKeyringRequest.actor:type_name -> unibus.v1.ActorProof
+	25, // 9: unibus.v1.GetAudienceResponse.invitations:type_name -> unibus.v1.RoomInvitationProof
+	19, // 10: unibus.v1.PutKeyringRequest.keyring:type_name -> unibus.v1.Signed
+	20, // 11: unibus.v1.PutKeyringRequest.actor:type_name -> unibus.v1.ActorProof
 	3,  // 12: unibus.v1.PutKeyringRequest.wraps:type_name -> unibus.v1.Wrap
-	19, // 13: unibus.v1.GetKeyringRequest.room:type_name -> unibus.v1.RoomRef
+	21, // 13: unibus.v1.GetKeyringRequest.room:type_name -> unibus.v1.RoomRef
 	4,  // 14: unibus.v1.GetKeyringResponse.keyring:type_name -> unibus.v1.StoredKeyring
-	19, // 15: unibus.v1.ListKeyringsRequest.room:type_name -> unibus.v1.RoomRef
-	4,  // 16: unibus.v1.ListKeyringsResponse.keyrings:type_name -> unibus.v1.StoredKeyring
-	19, // 17: unibus.v1.AddWrapsRequest.room:type_name -> unibus.v1.RoomRef
-	3,  // 18: unibus.v1.AddWrapsRequest.wraps:type_name -> unibus.v1.Wrap
-	5,  // 19: unibus.v1.KeyringService.GetAudience:input_type -> unibus.v1.GetAudienceRequest
-	8,  // 20: unibus.v1.KeyringService.PutKeyring:input_type -> unibus.v1.PutKeyringRequest
-	10, // 21: unibus.v1.KeyringService.GetKeyring:input_type -> unibus.v1.GetKeyringRequest
-	12, // 22: unibus.v1.KeyringService.ListKeyrings:input_type -> unibus.v1.ListKeyringsRequest
-	14, // 23: unibus.v1.KeyringService.AddWraps:input_type -> unibus.v1.AddWrapsRequest
-	7,  // 24: unibus.v1.KeyringService.GetAudience:output_type -> unibus.v1.GetAudienceResponse
-	9,  // 25: unibus.v1.KeyringService.PutKeyring:output_type -> unibus.v1.PutKeyringResponse
-	11, // 26: unibus.v1.KeyringService.GetKeyring:output_type -> unibus.v1.GetKeyringResponse
-	13, // 27: unibus.v1.KeyringService.ListKeyrings:output_type -> unibus.v1.ListKeyringsResponse
-	15, // 28: unibus.v1.KeyringService.AddWraps:output_type -> unibus.v1.AddWrapsResponse
-	24, // [24:29] is the sub-list for method output_type
-	19, // [19:24] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	21, // 15: unibus.v1.GetNamingKeyRequest.room:type_name -> unibus.v1.RoomRef
+	4,  // 16: unibus.v1.GetNamingKeyResponse.keyring:type_name -> unibus.v1.StoredKeyring
+	21, // 17: unibus.v1.ListKeyringsRequest.room:type_name -> unibus.v1.RoomRef
+	4,  // 18: unibus.v1.ListKeyringsResponse.keyrings:type_name -> unibus.v1.StoredKeyring
+	21, // 19: unibus.v1.AddWrapsRequest.room:type_name -> unibus.v1.RoomRef
+	3,  // 20: unibus.v1.AddWrapsRequest.wraps:type_name -> unibus.v1.Wrap
+	5,  // 21: unibus.v1.KeyringService.GetAudience:input_type -> unibus.v1.GetAudienceRequest
+	8,  // 22: unibus.v1.KeyringService.PutKeyring:input_type -> unibus.v1.PutKeyringRequest
+	10, // 23: unibus.v1.KeyringService.GetKeyring:input_type -> unibus.v1.GetKeyringRequest
+	12, // 24: unibus.v1.KeyringService.GetNamingKey:input_type -> unibus.v1.GetNamingKeyRequest
+	14, // 25: unibus.v1.KeyringService.ListKeyrings:input_type -> unibus.v1.ListKeyringsRequest
+	16, // 26: unibus.v1.KeyringService.AddWraps:input_type -> unibus.v1.AddWrapsRequest
+	7,  // 27: unibus.v1.KeyringService.GetAudience:output_type -> unibus.v1.GetAudienceResponse
+	9,  // 28: unibus.v1.KeyringService.PutKeyring:output_type -> unibus.v1.PutKeyringResponse
+	11, // 29: unibus.v1.KeyringService.GetKeyring:output_type -> unibus.v1.GetKeyringResponse
+	13, // 30: unibus.v1.KeyringService.GetNamingKey:output_type -> unibus.v1.GetNamingKeyResponse
+	15, // 31: unibus.v1.KeyringService.ListKeyrings:output_type -> unibus.v1.ListKeyringsResponse
+	17, // 32: unibus.v1.KeyringService.AddWraps:output_type -> unibus.v1.AddWrapsResponse
+	27, // [27:33] is the sub-list for method output_type
+	21, // [21:27] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_keyring_proto_init() }
@@ -1248,7 +1395,7 @@ func file_unibus_v1_keyring_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_keyring_proto_rawDesc), len(file_unibus_v1_keyring_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

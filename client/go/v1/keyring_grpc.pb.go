@@ -22,6 +22,7 @@ const (
 	KeyringService_GetAudience_FullMethodName  = "/unibus.v1.KeyringService/GetAudience"
 	KeyringService_PutKeyring_FullMethodName   = "/unibus.v1.KeyringService/PutKeyring"
 	KeyringService_GetKeyring_FullMethodName   = "/unibus.v1.KeyringService/GetKeyring"
+	KeyringService_GetNamingKey_FullMethodName = "/unibus.v1.KeyringService/GetNamingKey"
 	KeyringService_ListKeyrings_FullMethodName = "/unibus.v1.KeyringService/ListKeyrings"
 	KeyringService_AddWraps_FullMethodName     = "/unibus.v1.KeyringService/AddWraps"
 )
@@ -40,6 +41,9 @@ type KeyringServiceClient interface {
 	PutKeyring(ctx context.Context, in *PutKeyringRequest, opts ...grpc.CallOption) (*PutKeyringResponse, error)
 	// Returns a keyring with the caller's wraps, and the ticket of a session.
 	GetKeyring(ctx context.Context, in *GetKeyringRequest, opts ...grpc.CallOption) (*GetKeyringResponse, error)
+	// Returns the keyring from which publishers derive the *naming key* of a stored room, with which they hash ids and the
+	// values of headers. Forward-secret rooms have one too. Linearizable.
+	GetNamingKey(ctx context.Context, in *GetNamingKeyRequest, opts ...grpc.CallOption) (*GetNamingKeyResponse, error)
 	// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
 	// devices by then, so later keyrings are wrapped for the caller's new devices.
 	ListKeyrings(ctx context.Context, in *ListKeyringsRequest, opts ...grpc.CallOption) (*ListKeyringsResponse, error)
@@ -85,6 +89,16 @@ func (c *keyringServiceClient) GetKeyring(ctx context.Context, in *GetKeyringReq
 	return out, nil
 }
 
+func (c *keyringServiceClient) GetNamingKey(ctx context.Context, in *GetNamingKeyRequest, opts ...grpc.CallOption) (*GetNamingKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetNamingKeyResponse)
+	err := c.cc.Invoke(ctx, KeyringService_GetNamingKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keyringServiceClient) ListKeyrings(ctx context.Context, in *ListKeyringsRequest, opts ...grpc.CallOption) (*ListKeyringsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListKeyringsResponse)
@@ -119,6 +133,9 @@ type KeyringServiceServer interface {
 	PutKeyring(context.Context, *PutKeyringRequest) (*PutKeyringResponse, error)
 	// Returns a keyring with the caller's wraps, and the ticket of a session.
 	GetKeyring(context.Context, *GetKeyringRequest) (*GetKeyringResponse, error)
+	// Returns the keyring from which publishers derive the *naming key* of a stored room, with which they hash ids and the
+	// values of headers. Forward-secret rooms have one too. Linearizable.
+	GetNamingKey(context.Context, *GetNamingKeyRequest) (*GetNamingKeyResponse, error)
 	// Returns the keyrings of a room with the caller's wraps, by id. Writers have followed all changes of the caller's
 	// devices by then, so later keyrings are wrapped for the caller's new devices.
 	ListKeyrings(context.Context, *ListKeyringsRequest) (*ListKeyringsResponse, error)
@@ -142,6 +159,9 @@ func (UnimplementedKeyringServiceServer) PutKeyring(context.Context, *PutKeyring
 }
 func (UnimplementedKeyringServiceServer) GetKeyring(context.Context, *GetKeyringRequest) (*GetKeyringResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetKeyring not implemented")
+}
+func (UnimplementedKeyringServiceServer) GetNamingKey(context.Context, *GetNamingKeyRequest) (*GetNamingKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetNamingKey not implemented")
 }
 func (UnimplementedKeyringServiceServer) ListKeyrings(context.Context, *ListKeyringsRequest) (*ListKeyringsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListKeyrings not implemented")
@@ -224,6 +244,24 @@ func _KeyringService_GetKeyring_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KeyringService_GetNamingKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetNamingKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyringServiceServer).GetNamingKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyringService_GetNamingKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyringServiceServer).GetNamingKey(ctx, req.(*GetNamingKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KeyringService_ListKeyrings_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListKeyringsRequest)
 	if err := dec(in); err != nil {
@@ -278,6 +316,10 @@ var KeyringService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetKeyring",
 			Handler:    _KeyringService_GetKeyring_Handler,
+		},
+		{
+			MethodName: "GetNamingKey",
+			Handler:    _KeyringService_GetNamingKey_Handler,
 		},
 		{
 			MethodName: "ListKeyrings",

@@ -132,7 +132,7 @@ func (UploadChange_Action) EnumDescriptor() ([]byte, []int) {
 	return file_unibus_v1_message_proto_rawDescGZIP(), []int{3, 0}
 }
 
-// A name and a value that are sent beside the body, in clear.
+// A name and a value that are sent with a message. In an encrypted room, they travel in its Envelope.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 128 bytes, no control characters.
@@ -190,9 +190,9 @@ func (x *Header) GetValue() string {
 // A message to publish.
 type OutgoingMessage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Clear headers; together at most 16 KiB.
+	// The headers that nodes see; together at most 16 KiB.
 	Headers []*Header `protobuf:"bytes,1,rep,name=headers,proto3" json:"headers,omitempty"`
-	// At most 1 MiB. A SealedBody may have 4 KiB more, so that it holds 1 MiB of plaintext.
+	// At most 1 MiB. A SealedBody may have 24 KiB more, so that its Envelope holds the largest body, headers and id.
 	Body []byte `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	// True for a part of a blob: subscriptions deliver it without content, and FetchRange returns it whole. Its body is
 	// sealed with the blob's key, also in an encrypted room. Ephemeral rooms accept none (INVALID).
@@ -209,8 +209,14 @@ type OutgoingMessage struct {
 	// For an entry that is copied from a backup (see RestoreRoom): its sequence in the original room. Only the producer of
 	// an incomplete copy may set it (INVALID), in ascending order.
 	OriginalSequence uint64 `protobuf:"varint,12,opt,name=original_sequence,json=originalSequence,proto3" json:"original_sequence,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// For a message of a SealedRun: its position in the run. The first such message of a request has the encoded run as
+	// its `body`. The run's further messages follow it directly, in ascending order, with an empty body. None of them
+	// has `headers`, `part` or `upload` (INVALID).
+	RunPosition *uint32 `protobuf:"varint,13,opt,name=run_position,json=runPosition,proto3,oneof" json:"run_position,omitempty"`
+	// With `original_sequence`, in a plaintext room: StoredMessage.id of the original; at most 1,040 bytes.
+	OriginalId    string `protobuf:"bytes,14,opt,name=original_id,json=originalId,proto3" json:"original_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *OutgoingMessage) Reset() {
@@ -290,6 +296,20 @@ func (x *OutgoingMessage) GetOriginalSequence() uint64 {
 		return x.OriginalSequence
 	}
 	return 0
+}
+
+func (x *OutgoingMessage) GetRunPosition() uint32 {
+	if x != nil && x.RunPosition != nil {
+		return *x.RunPosition
+	}
+	return 0
+}
+
+func (x *OutgoingMessage) GetOriginalId() string {
+	if x != nil {
+		return x.OriginalId
+	}
+	return ""
 }
 
 // The parts of one blob. They count for the room's quota at once, and for its retention once the blob's message is stored.
@@ -417,10 +437,10 @@ func (x *UploadChange) GetAction() UploadChange_Action {
 
 // An id by which a room recognises a message that is published again, by any producer. The repeated message uses up
 // its number and is answered as `duplicate`, with the first one's sequence. In a plaintext room, other content under
-// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered. Readers do not get ids.
+// the same id is refused (ID_REUSED). Room.id_window_ms says for how long ids are remembered.
 type MessageId struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 1,024 bytes. Nodes can read it, also in encrypted rooms.
+	// 1 to 1,024 bytes. In an encrypted room, it is the id's hash under the room's naming key (see GetNamingKey).
 	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
 	// Shares the id with other users who set this too. Otherwise each user has ids of their own.
 	RoomWide bool `protobuf:"varint,2,opt,name=room_wide,json=roomWide,proto3" json:"room_wide,omitempty"`
@@ -440,9 +460,13 @@ type MessageId struct {
 	Digest *ContentDigest `protobuf:"bytes,6,opt,name=digest,proto3" json:"digest,omitempty"`
 	// A second id of a single message, of at most 1,024 bytes; empty = none. The message is a duplicate if the room knows
 	// either id.
-	Alias         string `protobuf:"bytes,7,opt,name=alias,proto3" json:"alias,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Alias string `protobuf:"bytes,7,opt,name=alias,proto3" json:"alias,omitempty"`
+	// While GetNamingKeyResponse.readable_ids_ms lasts: the unkeyed hashes of the id and its alias (16 bytes each), under
+	// which the room may have stored them earlier. They are looked up, and not remembered. If they are missing in that
+	// time, the message is refused (EPOCH_STALE).
+	ReadableHashes [][]byte `protobuf:"bytes,8,rep,name=readable_hashes,json=readableHashes,proto3" json:"readable_hashes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MessageId) Reset() {
@@ -522,6 +546,13 @@ func (x *MessageId) GetAlias() string {
 		return x.Alias
 	}
 	return ""
+}
+
+func (x *MessageId) GetReadableHashes() [][]byte {
+	if x != nil {
+		return x.ReadableHashes
+	}
+	return nil
 }
 
 // A digest that a publisher computes. Nodes compare only digests with equal tags.
@@ -794,7 +825,7 @@ type SealedBody struct {
 	Epoch uint64 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// Megolm's bytes: a SealedContent.
 	Ciphertext []byte `protobuf:"bytes,3,opt,name=ciphertext,proto3" json:"ciphertext,omitempty"`
-	// A long body, sealed with a key inside the ciphertext; see docs/internals/encryption.md.
+	// The message, sealed with a key inside the ciphertext; see docs/internals/encryption.md.
 	Attached []byte `protobuf:"bytes,4,opt,name=attached,proto3" json:"attached,omitempty"`
 	// The keyring under which the session's key is sealed (32 bytes); empty if the key travels only in letters. It must be
 	// a stored keyring of this device for the room's current epoch and roster (else EPOCH_STALE).
@@ -812,9 +843,15 @@ type SealedBody struct {
 	// For a session whose key travels in letters: the height of the roster whose members were sent the key. Another one
 	// than that of a stored room is refused (EPOCH_STALE), because a new member would lack the key.
 	RosterHeight *uint64 `protobuf:"varint,10,opt,name=roster_height,json=rosterHeight,proto3,oneof" json:"roster_height,omitempty"`
-	// Set if the message belongs to a run: `ciphertext` then is the head that all messages of the run share, and
-	// `attached` is this message's body. See docs/internals/encryption.md.
-	Run           *RunPlace `protobuf:"bytes,11,opt,name=run,proto3" json:"run,omitempty"`
+	// The message's place in its run, whose messages share the head in `ciphertext`. Only messages of schedules and of
+	// earlier formats lack it.
+	Run *RunPlace `protobuf:"bytes,11,opt,name=run,proto3" json:"run,omitempty"`
+	// The plaintext is an Envelope. Once a room has such a message, it refuses other ones that have an id or a header
+	// which an Envelope would hide (VERSION_SKEW).
+	HasEnvelope bool `protobuf:"varint,12,opt,name=has_envelope,json=hasEnvelope,proto3" json:"has_envelope,omitempty"`
+	// The first 8 bytes, little-endian, of the id of the naming keyring under which ids and headers were hashed; 0 = none.
+	// Another one than the room's is refused (EPOCH_STALE).
+	NamingKey     uint64 `protobuf:"fixed64,13,opt,name=naming_key,json=namingKey,proto3" json:"naming_key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -926,6 +963,203 @@ func (x *SealedBody) GetRun() *RunPlace {
 	return nil
 }
 
+func (x *SealedBody) GetHasEnvelope() bool {
+	if x != nil {
+		return x.HasEnvelope
+	}
+	return false
+}
+
+func (x *SealedBody) GetNamingKey() uint64 {
+	if x != nil {
+		return x.NamingKey
+	}
+	return 0
+}
+
+// The plaintext of a message in an encrypted room.
+type Envelope struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// All headers, in their order.
+	Headers []*Header `protobuf:"bytes,1,rep,name=headers,proto3" json:"headers,omitempty"`
+	// The id, in the form of StoredMessage.id.
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// The body.
+	Body          []byte `protobuf:"bytes,3,opt,name=body,proto3" json:"body,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Envelope) Reset() {
+	*x = Envelope{}
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Envelope) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Envelope) ProtoMessage() {}
+
+func (x *Envelope) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Envelope.ProtoReflect.Descriptor instead.
+func (*Envelope) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Envelope) GetHeaders() []*Header {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *Envelope) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Envelope) GetBody() []byte {
+	if x != nil {
+		return x.Body
+	}
+	return nil
+}
+
+// All messages of a run as one record; at most 256 KiB, without unknown fields.
+type SealedRun struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The fields that the messages share, without `attached` and `run`; at most 2 KiB.
+	Head *SealedBody `protobuf:"bytes,1,opt,name=head,proto3" json:"head,omitempty"`
+	// The messages, by position; 1 to 64.
+	Items         []*RunItem `protobuf:"bytes,2,rep,name=items,proto3" json:"items,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SealedRun) Reset() {
+	*x = SealedRun{}
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SealedRun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SealedRun) ProtoMessage() {}
+
+func (x *SealedRun) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SealedRun.ProtoReflect.Descriptor instead.
+func (*SealedRun) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SealedRun) GetHead() *SealedBody {
+	if x != nil {
+		return x.Head
+	}
+	return nil
+}
+
+func (x *SealedRun) GetItems() []*RunItem {
+	if x != nil {
+		return x.Items
+	}
+	return nil
+}
+
+// One message of a SealedRun.
+type RunItem struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// See RunPlace.salt.
+	Salt []byte `protobuf:"bytes,1,opt,name=salt,proto3" json:"salt,omitempty"`
+	// The headers that nodes see.
+	Headers []*Header `protobuf:"bytes,2,rep,name=headers,proto3" json:"headers,omitempty"`
+	// See SealedBody.attached.
+	Ciphertext    []byte `protobuf:"bytes,3,opt,name=ciphertext,proto3" json:"ciphertext,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RunItem) Reset() {
+	*x = RunItem{}
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RunItem) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RunItem) ProtoMessage() {}
+
+func (x *RunItem) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RunItem.ProtoReflect.Descriptor instead.
+func (*RunItem) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *RunItem) GetSalt() []byte {
+	if x != nil {
+		return x.Salt
+	}
+	return nil
+}
+
+func (x *RunItem) GetHeaders() []*Header {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *RunItem) GetCiphertext() []byte {
+	if x != nil {
+		return x.Ciphertext
+	}
+	return nil
+}
+
 // The place of one message in a run, with the proof that the run's head signs for it.
 type RunPlace struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -941,7 +1175,7 @@ type RunPlace struct {
 
 func (x *RunPlace) Reset() {
 	*x = RunPlace{}
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -953,7 +1187,7 @@ func (x *RunPlace) String() string {
 func (*RunPlace) ProtoMessage() {}
 
 func (x *RunPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[10]
+	mi := &file_unibus_v1_message_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -966,7 +1200,7 @@ func (x *RunPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunPlace.ProtoReflect.Descriptor instead.
 func (*RunPlace) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{10}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RunPlace) GetPosition() uint32 {
@@ -997,7 +1231,7 @@ type Run struct {
 	Key []byte `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The root of the hash tree over them (32 bytes).
 	Root []byte `protobuf:"bytes,2,opt,name=root,proto3" json:"root,omitempty"`
-	// Their number, from 2 to 32.
+	// Their number, from 1 to 64.
 	Count         uint32 `protobuf:"varint,3,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1005,7 +1239,7 @@ type Run struct {
 
 func (x *Run) Reset() {
 	*x = Run{}
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1017,7 +1251,7 @@ func (x *Run) String() string {
 func (*Run) ProtoMessage() {}
 
 func (x *Run) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[11]
+	mi := &file_unibus_v1_message_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1030,7 +1264,7 @@ func (x *Run) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Run.ProtoReflect.Descriptor instead.
 func (*Run) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{11}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Run) GetKey() []byte {
@@ -1082,15 +1316,18 @@ type SealedContent struct {
 	AttachedKey []byte `protobuf:"bytes,11,opt,name=attached_key,json=attachedKey,proto3" json:"attached_key,omitempty"`
 	// SHA-256 of the attached body, as every member has its key (32 bytes).
 	AttachedHash []byte `protobuf:"bytes,12,opt,name=attached_hash,json=attachedHash,proto3" json:"attached_hash,omitempty"`
-	// Set in the head of a run, which has no `headers_hash`, `body` or attached body of its own.
-	Run           *Run `protobuf:"bytes,13,opt,name=run,proto3" json:"run,omitempty"`
+	// In an earlier format: a run of bare bodies.
+	Run *Run `protobuf:"bytes,13,opt,name=run,proto3" json:"run,omitempty"`
+	// The run whose messages are Envelopes. With it, `headers_hash` and the four fields above, which belong to earlier
+	// formats, are not set.
+	Envelopes     *Run `protobuf:"bytes,14,opt,name=envelopes,proto3" json:"envelopes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SealedContent) Reset() {
 	*x = SealedContent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1102,7 +1339,7 @@ func (x *SealedContent) String() string {
 func (*SealedContent) ProtoMessage() {}
 
 func (x *SealedContent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[12]
+	mi := &file_unibus_v1_message_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1115,7 +1352,7 @@ func (x *SealedContent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealedContent.ProtoReflect.Descriptor instead.
 func (*SealedContent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{12}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SealedContent) GetRoomId() []byte {
@@ -1209,6 +1446,13 @@ func (x *SealedContent) GetRun() *Run {
 	return nil
 }
 
+func (x *SealedContent) GetEnvelopes() *Run {
+	if x != nil {
+		return x.Envelopes
+	}
+	return nil
+}
+
 // Messages of one producer for one room, with consecutive numbers.
 type PublishRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1263,7 +1507,7 @@ type PublishRequest struct {
 
 func (x *PublishRequest) Reset() {
 	*x = PublishRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1519,7 @@ func (x *PublishRequest) String() string {
 func (*PublishRequest) ProtoMessage() {}
 
 func (x *PublishRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[13]
+	mi := &file_unibus_v1_message_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1532,7 @@ func (x *PublishRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishRequest.ProtoReflect.Descriptor instead.
 func (*PublishRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{13}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *PublishRequest) GetRequest() uint64 {
@@ -1404,7 +1648,7 @@ type PublishOutcome struct {
 
 func (x *PublishOutcome) Reset() {
 	*x = PublishOutcome{}
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1416,7 +1660,7 @@ func (x *PublishOutcome) String() string {
 func (*PublishOutcome) ProtoMessage() {}
 
 func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[14]
+	mi := &file_unibus_v1_message_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1429,7 +1673,7 @@ func (x *PublishOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishOutcome.ProtoReflect.Descriptor instead.
 func (*PublishOutcome) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{14}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PublishOutcome) GetFirstNumber() uint64 {
@@ -1532,7 +1776,7 @@ type Stored struct {
 
 func (x *Stored) Reset() {
 	*x = Stored{}
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1544,7 +1788,7 @@ func (x *Stored) String() string {
 func (*Stored) ProtoMessage() {}
 
 func (x *Stored) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[15]
+	mi := &file_unibus_v1_message_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1557,7 +1801,7 @@ func (x *Stored) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stored.ProtoReflect.Descriptor instead.
 func (*Stored) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{15}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Stored) GetFirstSequence() uint64 {
@@ -1578,7 +1822,7 @@ type Accepted struct {
 
 func (x *Accepted) Reset() {
 	*x = Accepted{}
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1590,7 +1834,7 @@ func (x *Accepted) String() string {
 func (*Accepted) ProtoMessage() {}
 
 func (x *Accepted) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[16]
+	mi := &file_unibus_v1_message_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1603,7 +1847,7 @@ func (x *Accepted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Accepted.ProtoReflect.Descriptor instead.
 func (*Accepted) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{16}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Accepted) GetNodes() uint32 {
@@ -1633,7 +1877,7 @@ type Reject struct {
 
 func (x *Reject) Reset() {
 	*x = Reject{}
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1645,7 +1889,7 @@ func (x *Reject) String() string {
 func (*Reject) ProtoMessage() {}
 
 func (x *Reject) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[17]
+	mi := &file_unibus_v1_message_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1658,7 +1902,7 @@ func (x *Reject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reject.ProtoReflect.Descriptor instead.
 func (*Reject) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{17}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Reject) GetCode() string {
@@ -1724,7 +1968,7 @@ type PublishResponse struct {
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1736,7 +1980,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[18]
+	mi := &file_unibus_v1_message_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1749,7 +1993,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{18}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PublishResponse) GetRequest() uint64 {
@@ -1831,7 +2075,7 @@ type Failure struct {
 
 func (x *Failure) Reset() {
 	*x = Failure{}
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1843,7 +2087,7 @@ func (x *Failure) String() string {
 func (*Failure) ProtoMessage() {}
 
 func (x *Failure) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[19]
+	mi := &file_unibus_v1_message_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1856,7 +2100,7 @@ func (x *Failure) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Failure.ProtoReflect.Descriptor instead.
 func (*Failure) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{19}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Failure) GetCode() string {
@@ -1917,6 +2161,7 @@ type Delivery struct {
 	//	*Delivery_Message
 	//	*Delivery_Roster
 	//	*Delivery_Part
+	//	*Delivery_Run
 	Entry         isDelivery_Entry `protobuf_oneof:"entry"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1924,7 +2169,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1936,7 +2181,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[20]
+	mi := &file_unibus_v1_message_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1949,7 +2194,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{20}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Delivery) GetSequence() uint64 {
@@ -2000,6 +2245,15 @@ func (x *Delivery) GetPart() *StoredMessage {
 	return nil
 }
 
+func (x *Delivery) GetRun() *StoredRun {
+	if x != nil {
+		if x, ok := x.Entry.(*Delivery_Run); ok {
+			return x.Run
+		}
+	}
+	return nil
+}
+
 type isDelivery_Entry interface {
 	isDelivery_Entry()
 }
@@ -2020,11 +2274,19 @@ type Delivery_Part struct {
 	Part *StoredMessage `protobuf:"bytes,5,opt,name=part,proto3,oneof"`
 }
 
+type Delivery_Run struct {
+	// All messages of a run, with this sequence and the following ones. Only a reader that asks for runs gets it, and
+	// it gets single messages too: a run that is not delivered whole is split.
+	Run *StoredRun `protobuf:"bytes,7,opt,name=run,proto3,oneof"`
+}
+
 func (*Delivery_Message) isDelivery_Entry() {}
 
 func (*Delivery_Roster) isDelivery_Entry() {}
 
 func (*Delivery_Part) isDelivery_Entry() {}
+
+func (*Delivery_Run) isDelivery_Entry() {}
 
 // A message as it was published.
 type StoredMessage struct {
@@ -2037,19 +2299,22 @@ type StoredMessage struct {
 	ProducerId []byte `protobuf:"bytes,3,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
 	// The message's number.
 	Number uint64 `protobuf:"varint,4,opt,name=number,proto3" json:"number,omitempty"`
-	// Clear headers.
+	// The headers that nodes see.
 	Headers []*Header `protobuf:"bytes,5,rep,name=headers,proto3" json:"headers,omitempty"`
 	// The body.
 	Body []byte `protobuf:"bytes,6,opt,name=body,proto3" json:"body,omitempty"`
 	// Set if the entry was copied from a backup (see RestoreRoom). The fields above describe the copy.
-	Original      *Original `protobuf:"bytes,7,opt,name=original,proto3" json:"original,omitempty"`
+	Original *Original `protobuf:"bytes,7,opt,name=original,proto3" json:"original,omitempty"`
+	// In a plaintext room that is not signed: the text of the message's id, followed by " line NUMBER" in a batch, counting
+	// from 1; empty = none.
+	Id            string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StoredMessage) Reset() {
 	*x = StoredMessage{}
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2061,7 +2326,7 @@ func (x *StoredMessage) String() string {
 func (*StoredMessage) ProtoMessage() {}
 
 func (x *StoredMessage) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[21]
+	mi := &file_unibus_v1_message_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2074,7 +2339,7 @@ func (x *StoredMessage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMessage.ProtoReflect.Descriptor instead.
 func (*StoredMessage) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{21}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *StoredMessage) GetUser() string {
@@ -2126,6 +2391,113 @@ func (x *StoredMessage) GetOriginal() *Original {
 	return nil
 }
 
+func (x *StoredMessage) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+// The messages of a run as they were published.
+type StoredRun struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of messages, which is that of the run's items.
+	Count uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	// Handle of the user who published them.
+	User string `protobuf:"bytes,2,opt,name=user,proto3" json:"user,omitempty"`
+	// The publishing device (16 bytes).
+	DeviceId []byte `protobuf:"bytes,3,opt,name=device_id,json=deviceId,proto3" json:"device_id,omitempty"`
+	// The producer (8 bytes).
+	ProducerId []byte `protobuf:"bytes,4,opt,name=producer_id,json=producerId,proto3" json:"producer_id,omitempty"`
+	// The number of the first message; the others follow.
+	FirstNumber uint64 `protobuf:"varint,5,opt,name=first_number,json=firstNumber,proto3" json:"first_number,omitempty"`
+	// An encoded SealedRun.
+	Sealed []byte `protobuf:"bytes,6,opt,name=sealed,proto3" json:"sealed,omitempty"`
+	// StoredMessage.original of each message, or none.
+	Originals     []*Original `protobuf:"bytes,7,rep,name=originals,proto3" json:"originals,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredRun) Reset() {
+	*x = StoredRun{}
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredRun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredRun) ProtoMessage() {}
+
+func (x *StoredRun) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredRun.ProtoReflect.Descriptor instead.
+func (*StoredRun) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *StoredRun) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *StoredRun) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *StoredRun) GetDeviceId() []byte {
+	if x != nil {
+		return x.DeviceId
+	}
+	return nil
+}
+
+func (x *StoredRun) GetProducerId() []byte {
+	if x != nil {
+		return x.ProducerId
+	}
+	return nil
+}
+
+func (x *StoredRun) GetFirstNumber() uint64 {
+	if x != nil {
+		return x.FirstNumber
+	}
+	return 0
+}
+
+func (x *StoredRun) GetSealed() []byte {
+	if x != nil {
+		return x.Sealed
+	}
+	return nil
+}
+
+func (x *StoredRun) GetOriginals() []*Original {
+	if x != nil {
+		return x.Originals
+	}
+	return nil
+}
+
 // The entry of a backup from which an entry was copied.
 type Original struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2141,7 +2513,7 @@ type Original struct {
 
 func (x *Original) Reset() {
 	*x = Original{}
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2153,7 +2525,7 @@ func (x *Original) String() string {
 func (*Original) ProtoMessage() {}
 
 func (x *Original) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[22]
+	mi := &file_unibus_v1_message_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2166,7 +2538,7 @@ func (x *Original) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Original.ProtoReflect.Descriptor instead.
 func (*Original) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{22}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Original) GetSequence() uint64 {
@@ -2201,7 +2573,7 @@ type Position struct {
 
 func (x *Position) Reset() {
 	*x = Position{}
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2213,7 +2585,7 @@ func (x *Position) String() string {
 func (*Position) ProtoMessage() {}
 
 func (x *Position) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[23]
+	mi := &file_unibus_v1_message_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2226,7 +2598,7 @@ func (x *Position) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Position.ProtoReflect.Descriptor instead.
 func (*Position) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{23}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Position) GetRoomId() []byte {
@@ -2266,7 +2638,7 @@ type RoomPosition struct {
 
 func (x *RoomPosition) Reset() {
 	*x = RoomPosition{}
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2278,7 +2650,7 @@ func (x *RoomPosition) String() string {
 func (*RoomPosition) ProtoMessage() {}
 
 func (x *RoomPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[24]
+	mi := &file_unibus_v1_message_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2291,7 +2663,7 @@ func (x *RoomPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RoomPosition.ProtoReflect.Descriptor instead.
 func (*RoomPosition) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{24}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RoomPosition) GetRoomId() []byte {
@@ -2333,7 +2705,7 @@ type StartFrom struct {
 
 func (x *StartFrom) Reset() {
 	*x = StartFrom{}
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2345,7 +2717,7 @@ func (x *StartFrom) String() string {
 func (*StartFrom) ProtoMessage() {}
 
 func (x *StartFrom) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[25]
+	mi := &file_unibus_v1_message_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2358,7 +2730,7 @@ func (x *StartFrom) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartFrom.ProtoReflect.Descriptor instead.
 func (*StartFrom) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{25}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StartFrom) GetFrom() isStartFrom_From {
@@ -2445,7 +2817,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2457,7 +2829,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[26]
+	mi := &file_unibus_v1_message_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2470,7 +2842,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{26}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
 }
 
 // Starts at the lowest sequence that can be read.
@@ -2482,7 +2854,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2494,7 +2866,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[27]
+	mi := &file_unibus_v1_message_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2507,7 +2879,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{27}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
 }
 
 // Opens a subscription.
@@ -2555,14 +2927,16 @@ type SubscribeRequest struct {
 	InterruptedRoomIds [][]byte `protobuf:"bytes,12,rep,name=interrupted_room_ids,json=interruptedRoomIds,proto3" json:"interrupted_room_ids,omitempty"`
 	// The subscriber follows Heartbeat.request_node, and still reads its earlier stream. This stream then begins only once
 	// the other nodes know of it. Otherwise a stream with a selector and a position begins at once, as a node may be down.
-	IsMove        bool `protobuf:"varint,13,opt,name=is_move,json=isMove,proto3" json:"is_move,omitempty"`
+	IsMove bool `protobuf:"varint,13,opt,name=is_move,json=isMove,proto3" json:"is_move,omitempty"`
+	// The subscriber reads Delivery.run.
+	TakesRuns     bool `protobuf:"varint,14,opt,name=takes_runs,json=takesRuns,proto3" json:"takes_runs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2574,7 +2948,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[28]
+	mi := &file_unibus_v1_message_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2587,7 +2961,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{28}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SubscribeRequest) GetFilter() string {
@@ -2681,6 +3055,13 @@ func (x *SubscribeRequest) GetIsMove() bool {
 	return false
 }
 
+func (x *SubscribeRequest) GetTakesRuns() bool {
+	if x != nil {
+		return x.TakesRuns
+	}
+	return false
+}
+
 // When and how a subscription began. The subscriber passes it on unchanged.
 type SubscriptionOrigin struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2694,7 +3075,7 @@ type SubscriptionOrigin struct {
 
 func (x *SubscriptionOrigin) Reset() {
 	*x = SubscriptionOrigin{}
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2706,7 +3087,7 @@ func (x *SubscriptionOrigin) String() string {
 func (*SubscriptionOrigin) ProtoMessage() {}
 
 func (x *SubscriptionOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[29]
+	mi := &file_unibus_v1_message_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2719,7 +3100,7 @@ func (x *SubscriptionOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscriptionOrigin.ProtoReflect.Descriptor instead.
 func (*SubscriptionOrigin) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{29}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SubscriptionOrigin) GetStart() *StartFrom {
@@ -2750,7 +3131,7 @@ type RequestSelector struct {
 
 func (x *RequestSelector) Reset() {
 	*x = RequestSelector{}
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2762,7 +3143,7 @@ func (x *RequestSelector) String() string {
 func (*RequestSelector) ProtoMessage() {}
 
 func (x *RequestSelector) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[30]
+	mi := &file_unibus_v1_message_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2775,7 +3156,7 @@ func (x *RequestSelector) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RequestSelector.ProtoReflect.Descriptor instead.
 func (*RequestSelector) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{30}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RequestSelector) GetRequester() []byte {
@@ -2803,7 +3184,7 @@ type FindReplierRequest struct {
 
 func (x *FindReplierRequest) Reset() {
 	*x = FindReplierRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2815,7 +3196,7 @@ func (x *FindReplierRequest) String() string {
 func (*FindReplierRequest) ProtoMessage() {}
 
 func (x *FindReplierRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[31]
+	mi := &file_unibus_v1_message_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2828,7 +3209,7 @@ func (x *FindReplierRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindReplierRequest.ProtoReflect.Descriptor instead.
 func (*FindReplierRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{31}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FindReplierRequest) GetRoom() *RoomRef {
@@ -2850,7 +3231,7 @@ type FindReplierResponse struct {
 
 func (x *FindReplierResponse) Reset() {
 	*x = FindReplierResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2862,7 +3243,7 @@ func (x *FindReplierResponse) String() string {
 func (*FindReplierResponse) ProtoMessage() {}
 
 func (x *FindReplierResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[32]
+	mi := &file_unibus_v1_message_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2875,7 +3256,7 @@ func (x *FindReplierResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindReplierResponse.ProtoReflect.Descriptor instead.
 func (*FindReplierResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{32}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *FindReplierResponse) GetIsServed() bool {
@@ -2903,7 +3284,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +3296,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[33]
+	mi := &file_unibus_v1_message_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +3309,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{33}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SubscribeResponse) GetItem() isSubscribeResponse_Item {
@@ -3017,7 +3398,7 @@ type DeliveryBatch struct {
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
 	// Its subject.
 	Subject string `protobuf:"bytes,2,opt,name=subject,proto3" json:"subject,omitempty"`
-	// Consecutive entries: each has the sequence of the one before + 1.
+	// Consecutive entries: each has the sequence of the one before + 1, or + its `count` if that is a run.
 	Deliveries    []*Delivery `protobuf:"bytes,3,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3025,7 +3406,7 @@ type DeliveryBatch struct {
 
 func (x *DeliveryBatch) Reset() {
 	*x = DeliveryBatch{}
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3037,7 +3418,7 @@ func (x *DeliveryBatch) String() string {
 func (*DeliveryBatch) ProtoMessage() {}
 
 func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[34]
+	mi := &file_unibus_v1_message_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3050,7 +3431,7 @@ func (x *DeliveryBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeliveryBatch.ProtoReflect.Descriptor instead.
 func (*DeliveryBatch) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{34}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeliveryBatch) GetRoomId() []byte {
@@ -3085,7 +3466,7 @@ type CaughtUp struct {
 
 func (x *CaughtUp) Reset() {
 	*x = CaughtUp{}
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3097,7 +3478,7 @@ func (x *CaughtUp) String() string {
 func (*CaughtUp) ProtoMessage() {}
 
 func (x *CaughtUp) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[35]
+	mi := &file_unibus_v1_message_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3110,7 +3491,7 @@ func (x *CaughtUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CaughtUp.ProtoReflect.Descriptor instead.
 func (*CaughtUp) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{35}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CaughtUp) GetPositions() []*RoomPosition {
@@ -3141,7 +3522,7 @@ type Heartbeat struct {
 
 func (x *Heartbeat) Reset() {
 	*x = Heartbeat{}
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3153,7 +3534,7 @@ func (x *Heartbeat) String() string {
 func (*Heartbeat) ProtoMessage() {}
 
 func (x *Heartbeat) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[36]
+	mi := &file_unibus_v1_message_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3166,7 +3547,7 @@ func (x *Heartbeat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Heartbeat.ProtoReflect.Descriptor instead.
 func (*Heartbeat) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{36}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Heartbeat) GetRestore() *Restore {
@@ -3210,7 +3591,7 @@ type Opening struct {
 
 func (x *Opening) Reset() {
 	*x = Opening{}
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3222,7 +3603,7 @@ func (x *Opening) String() string {
 func (*Opening) ProtoMessage() {}
 
 func (x *Opening) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[37]
+	mi := &file_unibus_v1_message_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3235,7 +3616,7 @@ func (x *Opening) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Opening.ProtoReflect.Descriptor instead.
 func (*Opening) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{37}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *Opening) GetOrigin() *SubscriptionOrigin {
@@ -3269,7 +3650,7 @@ type Restore struct {
 
 func (x *Restore) Reset() {
 	*x = Restore{}
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3281,7 +3662,7 @@ func (x *Restore) String() string {
 func (*Restore) ProtoMessage() {}
 
 func (x *Restore) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[38]
+	mi := &file_unibus_v1_message_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3294,7 +3675,7 @@ func (x *Restore) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Restore.ProtoReflect.Descriptor instead.
 func (*Restore) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{38}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Restore) GetHistory() uint64 {
@@ -3336,7 +3717,7 @@ type FetchRangeRequest struct {
 
 func (x *FetchRangeRequest) Reset() {
 	*x = FetchRangeRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3348,7 +3729,7 @@ func (x *FetchRangeRequest) String() string {
 func (*FetchRangeRequest) ProtoMessage() {}
 
 func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[39]
+	mi := &file_unibus_v1_message_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3361,7 +3742,7 @@ func (x *FetchRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeRequest.ProtoReflect.Descriptor instead.
 func (*FetchRangeRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{39}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *FetchRangeRequest) GetRoom() *RoomRef {
@@ -3418,7 +3799,7 @@ type PageRequest struct {
 
 func (x *PageRequest) Reset() {
 	*x = PageRequest{}
-	mi := &file_unibus_v1_message_proto_msgTypes[40]
+	mi := &file_unibus_v1_message_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3430,7 +3811,7 @@ func (x *PageRequest) String() string {
 func (*PageRequest) ProtoMessage() {}
 
 func (x *PageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[40]
+	mi := &file_unibus_v1_message_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3443,7 +3824,7 @@ func (x *PageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRequest.ProtoReflect.Descriptor instead.
 func (*PageRequest) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{40}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *PageRequest) GetStart() isPageRequest_Start {
@@ -3539,7 +3920,7 @@ type PageExtent struct {
 
 func (x *PageExtent) Reset() {
 	*x = PageExtent{}
-	mi := &file_unibus_v1_message_proto_msgTypes[41]
+	mi := &file_unibus_v1_message_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3551,7 +3932,7 @@ func (x *PageExtent) String() string {
 func (*PageExtent) ProtoMessage() {}
 
 func (x *PageExtent) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[41]
+	mi := &file_unibus_v1_message_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3564,7 +3945,7 @@ func (x *PageExtent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageExtent.ProtoReflect.Descriptor instead.
 func (*PageExtent) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{41}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *PageExtent) GetRoom() *Room {
@@ -3626,7 +4007,7 @@ type FetchRangeResponse struct {
 
 func (x *FetchRangeResponse) Reset() {
 	*x = FetchRangeResponse{}
-	mi := &file_unibus_v1_message_proto_msgTypes[42]
+	mi := &file_unibus_v1_message_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3638,7 +4019,7 @@ func (x *FetchRangeResponse) String() string {
 func (*FetchRangeResponse) ProtoMessage() {}
 
 func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_unibus_v1_message_proto_msgTypes[42]
+	mi := &file_unibus_v1_message_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3651,7 +4032,7 @@ func (x *FetchRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRangeResponse.ProtoReflect.Descriptor instead.
 func (*FetchRangeResponse) Descriptor() ([]byte, []int) {
-	return file_unibus_v1_message_proto_rawDescGZIP(), []int{42}
+	return file_unibus_v1_message_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *FetchRangeResponse) GetDeliveries() []*Delivery {
@@ -3689,7 +4070,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x17unibus/v1/message.proto\x12\tunibus.v1\x1a\x14unibus/v1/room.proto\"2\n" +
 	"\x06Header\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value\"\x94\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xee\x02\n" +
 	"\x0fOutgoingMessage\x12+\n" +
 	"\aheaders\x18\x01 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\x12\x12\n" +
@@ -3697,7 +4078,11 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x02id\x18\x04 \x01(\v2\x14.unibus.v1.MessageIdR\x02id\x12.\n" +
 	"\breply_to\x18\b \x01(\v2\x13.unibus.v1.PositionR\areplyTo\x12)\n" +
 	"\x06upload\x18\t \x01(\v2\x11.unibus.v1.UploadR\x06upload\x12+\n" +
-	"\x11original_sequence\x18\f \x01(\x04R\x10originalSequence\"L\n" +
+	"\x11original_sequence\x18\f \x01(\x04R\x10originalSequence\x12&\n" +
+	"\frun_position\x18\r \x01(\rH\x00R\vrunPosition\x88\x01\x01\x12\x1f\n" +
+	"\voriginal_id\x18\x0e \x01(\tR\n" +
+	"originalIdB\x0f\n" +
+	"\r_run_position\"L\n" +
 	"\x06Upload\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x14\n" +
 	"\x05parts\x18\x02 \x01(\x04R\x05parts\x12\x1c\n" +
@@ -3709,7 +4094,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x12ACTION_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fACTION_RENEW\x10\x01\x12\x12\n" +
 	"\x0eACTION_ABANDON\x10\x02\x12\x11\n" +
-	"\rACTION_DETACH\x10\x03\"\xe5\x01\n" +
+	"\rACTION_DETACH\x10\x03\"\x8e\x02\n" +
 	"\tMessageId\x12\x12\n" +
 	"\x04text\x18\x01 \x01(\tR\x04text\x12\x1b\n" +
 	"\troom_wide\x18\x02 \x01(\bR\broomWide\x12\x1f\n" +
@@ -3720,7 +4105,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\vbatch_index\x18\x05 \x01(\rR\n" +
 	"batchIndex\x120\n" +
 	"\x06digest\x18\x06 \x01(\v2\x18.unibus.v1.ContentDigestR\x06digest\x12\x14\n" +
-	"\x05alias\x18\a \x01(\tR\x05alias\">\n" +
+	"\x05alias\x18\a \x01(\tR\x05alias\x12'\n" +
+	"\x0freadable_hashes\x18\b \x03(\fR\x0ereadableHashes\">\n" +
 	"\rContentDigest\x12\x17\n" +
 	"\akey_tag\x18\x01 \x01(\x06R\x06keyTag\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x06R\x05value\"d\n" +
@@ -3736,7 +4122,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04hash\x18\x06 \x01(\fR\x04hash\"F\n" +
 	"\aPartRun\x12%\n" +
 	"\x0efirst_sequence\x18\x01 \x01(\x04R\rfirstSequence\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\x82\x03\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xc4\x03\n" +
 	"\n" +
 	"SealedBody\x12\x1d\n" +
 	"\n" +
@@ -3754,10 +4140,26 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\ahistory\x18\t \x01(\x06H\x00R\ahistory\x88\x01\x01\x12(\n" +
 	"\rroster_height\x18\n" +
 	" \x01(\x04H\x01R\frosterHeight\x88\x01\x01\x12%\n" +
-	"\x03run\x18\v \x01(\v2\x13.unibus.v1.RunPlaceR\x03runB\n" +
+	"\x03run\x18\v \x01(\v2\x13.unibus.v1.RunPlaceR\x03run\x12!\n" +
+	"\fhas_envelope\x18\f \x01(\bR\vhasEnvelope\x12\x1d\n" +
+	"\n" +
+	"naming_key\x18\r \x01(\x06R\tnamingKeyB\n" +
 	"\n" +
 	"\b_historyB\x10\n" +
-	"\x0e_roster_height\"N\n" +
+	"\x0e_roster_height\"[\n" +
+	"\bEnvelope\x12+\n" +
+	"\aheaders\x18\x01 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
+	"\x04body\x18\x03 \x01(\fR\x04body\"`\n" +
+	"\tSealedRun\x12)\n" +
+	"\x04head\x18\x01 \x01(\v2\x15.unibus.v1.SealedBodyR\x04head\x12(\n" +
+	"\x05items\x18\x02 \x03(\v2\x12.unibus.v1.RunItemR\x05items\"j\n" +
+	"\aRunItem\x12\x12\n" +
+	"\x04salt\x18\x01 \x01(\fR\x04salt\x12+\n" +
+	"\aheaders\x18\x02 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x1e\n" +
+	"\n" +
+	"ciphertext\x18\x03 \x01(\fR\n" +
+	"ciphertext\"N\n" +
 	"\bRunPlace\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x12\x12\n" +
 	"\x04salt\x18\x02 \x01(\fR\x04salt\x12\x12\n" +
@@ -3765,7 +4167,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x03Run\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
 	"\x04root\x18\x02 \x01(\fR\x04root\x12\x14\n" +
-	"\x05count\x18\x03 \x01(\rR\x05count\"\xa2\x03\n" +
+	"\x05count\x18\x03 \x01(\rR\x05count\"\xd0\x03\n" +
 	"\rSealedContent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x12\n" +
 	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +
@@ -3780,7 +4182,8 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	" \x01(\fR\x04body\x12!\n" +
 	"\fattached_key\x18\v \x01(\fR\vattachedKey\x12#\n" +
 	"\rattached_hash\x18\f \x01(\fR\fattachedHash\x12 \n" +
-	"\x03run\x18\r \x01(\v2\x0e.unibus.v1.RunR\x03run\"\xe0\x03\n" +
+	"\x03run\x18\r \x01(\v2\x0e.unibus.v1.RunR\x03run\x12,\n" +
+	"\tenvelopes\x18\x0e \x01(\v2\x0e.unibus.v1.RunR\tenvelopes\"\xe0\x03\n" +
 	"\x0ePublishRequest\x12\x18\n" +
 	"\arequest\x18\x01 \x01(\x04R\arequest\x12\x17\n" +
 	"\aroom_id\x18\x02 \x01(\fR\x06roomId\x12\x1f\n" +
@@ -3830,14 +4233,15 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\aoutcome\x18\x03 \x01(\tR\aoutcome\x12$\n" +
 	"\x0eretry_after_ms\x18\x04 \x01(\x04R\fretryAfterMs\x12\x14\n" +
 	"\x05retry\x18\x05 \x01(\tR\x05retry\x12\x14\n" +
-	"\x05cause\x18\x06 \x01(\tR\x05cause\"\xe6\x01\n" +
+	"\x05cause\x18\x06 \x01(\tR\x05cause\"\x90\x02\n" +
 	"\bDelivery\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12\x17\n" +
 	"\atime_ms\x18\x02 \x01(\x04R\x06timeMs\x124\n" +
 	"\amessage\x18\x03 \x01(\v2\x18.unibus.v1.StoredMessageH\x00R\amessage\x120\n" +
 	"\x06roster\x18\x04 \x01(\v2\x16.unibus.v1.RosterEntryH\x00R\x06roster\x12.\n" +
-	"\x04part\x18\x05 \x01(\v2\x18.unibus.v1.StoredMessageH\x00R\x04partB\a\n" +
-	"\x05entryJ\x04\b\x06\x10\a\"\xeb\x01\n" +
+	"\x04part\x18\x05 \x01(\v2\x18.unibus.v1.StoredMessageH\x00R\x04part\x12(\n" +
+	"\x03run\x18\a \x01(\v2\x14.unibus.v1.StoredRunH\x00R\x03runB\a\n" +
+	"\x05entryJ\x04\b\x06\x10\a\"\xfb\x01\n" +
 	"\rStoredMessage\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x1b\n" +
 	"\tdevice_id\x18\x02 \x01(\fR\bdeviceId\x12\x1f\n" +
@@ -3846,7 +4250,17 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x06number\x18\x04 \x01(\x04R\x06number\x12+\n" +
 	"\aheaders\x18\x05 \x03(\v2\x11.unibus.v1.HeaderR\aheaders\x12\x12\n" +
 	"\x04body\x18\x06 \x01(\fR\x04body\x12/\n" +
-	"\boriginal\x18\a \x01(\v2\x13.unibus.v1.OriginalR\boriginal\"O\n" +
+	"\boriginal\x18\a \x01(\v2\x13.unibus.v1.OriginalR\boriginal\x12\x0e\n" +
+	"\x02id\x18\b \x01(\tR\x02id\"\xe1\x01\n" +
+	"\tStoredRun\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\x12\x12\n" +
+	"\x04user\x18\x02 \x01(\tR\x04user\x12\x1b\n" +
+	"\tdevice_id\x18\x03 \x01(\fR\bdeviceId\x12\x1f\n" +
+	"\vproducer_id\x18\x04 \x01(\fR\n" +
+	"producerId\x12!\n" +
+	"\ffirst_number\x18\x05 \x01(\x04R\vfirstNumber\x12\x16\n" +
+	"\x06sealed\x18\x06 \x01(\fR\x06sealed\x121\n" +
+	"\toriginals\x18\a \x03(\v2\x13.unibus.v1.OriginalR\toriginals\"O\n" +
 	"\bOriginal\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12'\n" +
 	"\x0frestores_sender\x18\x02 \x01(\bR\x0erestoresSender\"Y\n" +
@@ -3866,7 +4280,7 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	"\x04from\"\b\n" +
 	"\x06Latest\"\n" +
 	"\n" +
-	"\bEarliest\"\xbc\x04\n" +
+	"\bEarliest\"\xdb\x04\n" +
 	"\x10SubscribeRequest\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12*\n" +
 	"\x05start\x18\x02 \x01(\v2\x14.unibus.v1.StartFromR\x05start\x12/\n" +
@@ -3882,7 +4296,9 @@ const file_unibus_v1_message_proto_rawDesc = "" +
 	" \x01(\bR\x14acceptsInterruptions\x125\n" +
 	"\x06origin\x18\v \x01(\v2\x1d.unibus.v1.SubscriptionOriginR\x06origin\x120\n" +
 	"\x14interrupted_room_ids\x18\f \x03(\fR\x12interruptedRoomIds\x12\x17\n" +
-	"\ais_move\x18\r \x01(\bR\x06isMoveB\n" +
+	"\ais_move\x18\r \x01(\bR\x06isMove\x12\x1d\n" +
+	"\n" +
+	"takes_runs\x18\x0e \x01(\bR\ttakesRunsB\n" +
 	"\n" +
 	"\b_history\"b\n" +
 	"\x12SubscriptionOrigin\x12*\n" +
@@ -3978,7 +4394,7 @@ func file_unibus_v1_message_proto_rawDescGZIP() []byte {
 }
 
 var file_unibus_v1_message_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 43)
+var file_unibus_v1_message_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
 var file_unibus_v1_message_proto_goTypes = []any{
 	(ContentMatch)(0),           // 0: unibus.v1.ContentMatch
 	(UploadChange_Action)(0),    // 1: unibus.v1.UploadChange.Action
@@ -3992,47 +4408,51 @@ var file_unibus_v1_message_proto_goTypes = []any{
 	(*Blob)(nil),                // 9: unibus.v1.Blob
 	(*PartRun)(nil),             // 10: unibus.v1.PartRun
 	(*SealedBody)(nil),          // 11: unibus.v1.SealedBody
-	(*RunPlace)(nil),            // 12: unibus.v1.RunPlace
-	(*Run)(nil),                 // 13: unibus.v1.Run
-	(*SealedContent)(nil),       // 14: unibus.v1.SealedContent
-	(*PublishRequest)(nil),      // 15: unibus.v1.PublishRequest
-	(*PublishOutcome)(nil),      // 16: unibus.v1.PublishOutcome
-	(*Stored)(nil),              // 17: unibus.v1.Stored
-	(*Accepted)(nil),            // 18: unibus.v1.Accepted
-	(*Reject)(nil),              // 19: unibus.v1.Reject
-	(*PublishResponse)(nil),     // 20: unibus.v1.PublishResponse
-	(*Failure)(nil),             // 21: unibus.v1.Failure
-	(*Delivery)(nil),            // 22: unibus.v1.Delivery
-	(*StoredMessage)(nil),       // 23: unibus.v1.StoredMessage
-	(*Original)(nil),            // 24: unibus.v1.Original
-	(*Position)(nil),            // 25: unibus.v1.Position
-	(*RoomPosition)(nil),        // 26: unibus.v1.RoomPosition
-	(*StartFrom)(nil),           // 27: unibus.v1.StartFrom
-	(*Latest)(nil),              // 28: unibus.v1.Latest
-	(*Earliest)(nil),            // 29: unibus.v1.Earliest
-	(*SubscribeRequest)(nil),    // 30: unibus.v1.SubscribeRequest
-	(*SubscriptionOrigin)(nil),  // 31: unibus.v1.SubscriptionOrigin
-	(*RequestSelector)(nil),     // 32: unibus.v1.RequestSelector
-	(*FindReplierRequest)(nil),  // 33: unibus.v1.FindReplierRequest
-	(*FindReplierResponse)(nil), // 34: unibus.v1.FindReplierResponse
-	(*SubscribeResponse)(nil),   // 35: unibus.v1.SubscribeResponse
-	(*DeliveryBatch)(nil),       // 36: unibus.v1.DeliveryBatch
-	(*CaughtUp)(nil),            // 37: unibus.v1.CaughtUp
-	(*Heartbeat)(nil),           // 38: unibus.v1.Heartbeat
-	(*Opening)(nil),             // 39: unibus.v1.Opening
-	(*Restore)(nil),             // 40: unibus.v1.Restore
-	(*FetchRangeRequest)(nil),   // 41: unibus.v1.FetchRangeRequest
-	(*PageRequest)(nil),         // 42: unibus.v1.PageRequest
-	(*PageExtent)(nil),          // 43: unibus.v1.PageExtent
-	(*FetchRangeResponse)(nil),  // 44: unibus.v1.FetchRangeResponse
-	(*RosterEntry)(nil),         // 45: unibus.v1.RosterEntry
-	(*RoomRef)(nil),             // 46: unibus.v1.RoomRef
-	(*Room)(nil),                // 47: unibus.v1.Room
+	(*Envelope)(nil),            // 12: unibus.v1.Envelope
+	(*SealedRun)(nil),           // 13: unibus.v1.SealedRun
+	(*RunItem)(nil),             // 14: unibus.v1.RunItem
+	(*RunPlace)(nil),            // 15: unibus.v1.RunPlace
+	(*Run)(nil),                 // 16: unibus.v1.Run
+	(*SealedContent)(nil),       // 17: unibus.v1.SealedContent
+	(*PublishRequest)(nil),      // 18: unibus.v1.PublishRequest
+	(*PublishOutcome)(nil),      // 19: unibus.v1.PublishOutcome
+	(*Stored)(nil),              // 20: unibus.v1.Stored
+	(*Accepted)(nil),            // 21: unibus.v1.Accepted
+	(*Reject)(nil),              // 22: unibus.v1.Reject
+	(*PublishResponse)(nil),     // 23: unibus.v1.PublishResponse
+	(*Failure)(nil),             // 24: unibus.v1.Failure
+	(*Delivery)(nil),            // 25: unibus.v1.Delivery
+	(*StoredMessage)(nil),       // 26: unibus.v1.StoredMessage
+	(*StoredRun)(nil),           // 27: unibus.v1.StoredRun
+	(*Original)(nil),            // 28: unibus.v1.Original
+	(*Position)(nil),            // 29: unibus.v1.Position
+	(*RoomPosition)(nil),        // 30: unibus.v1.RoomPosition
+	(*StartFrom)(nil),           // 31: unibus.v1.StartFrom
+	(*Latest)(nil),              // 32: unibus.v1.Latest
+	(*Earliest)(nil),            // 33: unibus.v1.Earliest
+	(*SubscribeRequest)(nil),    // 34: unibus.v1.SubscribeRequest
+	(*SubscriptionOrigin)(nil),  // 35: unibus.v1.SubscriptionOrigin
+	(*RequestSelector)(nil),     // 36: unibus.v1.RequestSelector
+	(*FindReplierRequest)(nil),  // 37: unibus.v1.FindReplierRequest
+	(*FindReplierResponse)(nil), // 38: unibus.v1.FindReplierResponse
+	(*SubscribeResponse)(nil),   // 39: unibus.v1.SubscribeResponse
+	(*DeliveryBatch)(nil),       // 40: unibus.v1.DeliveryBatch
+	(*CaughtUp)(nil),            // 41: unibus.v1.CaughtUp
+	(*Heartbeat)(nil),           // 42: unibus.v1.Heartbeat
+	(*Opening)(nil),             // 43: unibus.v1.Opening
+	(*Restore)(nil),             // 44: unibus.v1.Restore
+	(*FetchRangeRequest)(nil),   // 45: unibus.v1.FetchRangeRequest
+	(*PageRequest)(nil),         // 46: unibus.v1.PageRequest
+	(*PageExtent)(nil),          // 47: unibus.v1.PageExtent
+	(*FetchRangeResponse)(nil),  // 48: unibus.v1.FetchRangeResponse
+	(*RosterEntry)(nil),         // 49: unibus.v1.RosterEntry
+	(*RoomRef)(nil),             // 50: unibus.v1.RoomRef
+	(*Room)(nil),                // 51: unibus.v1.Room
 }
 var file_unibus_v1_message_proto_depIdxs = []int32{
 	2,  // 0: unibus.v1.OutgoingMessage.headers:type_name -> unibus.v1.Header
 	6,  // 1: unibus.v1.OutgoingMessage.id:type_name -> unibus.v1.MessageId
-	25, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
+	29, // 2: unibus.v1.OutgoingMessage.reply_to:type_name -> unibus.v1.Position
 	4,  // 3: unibus.v1.OutgoingMessage.upload:type_name -> unibus.v1.Upload
 	4,  // 4: unibus.v1.UploadChange.upload:type_name -> unibus.v1.Upload
 	1,  // 5: unibus.v1.UploadChange.action:type_name -> unibus.v1.UploadChange.Action
@@ -4040,65 +4460,72 @@ var file_unibus_v1_message_proto_depIdxs = []int32{
 	10, // 7: unibus.v1.FoundId.runs:type_name -> unibus.v1.PartRun
 	0,  // 8: unibus.v1.FoundId.content:type_name -> unibus.v1.ContentMatch
 	10, // 9: unibus.v1.Blob.parts:type_name -> unibus.v1.PartRun
-	12, // 10: unibus.v1.SealedBody.run:type_name -> unibus.v1.RunPlace
-	13, // 11: unibus.v1.SealedContent.run:type_name -> unibus.v1.Run
-	3,  // 12: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
-	6,  // 13: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
-	5,  // 14: unibus.v1.PublishRequest.upload_change:type_name -> unibus.v1.UploadChange
-	17, // 15: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
-	17, // 16: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
-	19, // 17: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
-	18, // 18: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
-	16, // 19: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
-	21, // 20: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
-	8,  // 21: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
-	23, // 22: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
-	45, // 23: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
-	23, // 24: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
-	2,  // 25: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
-	24, // 26: unibus.v1.StoredMessage.original:type_name -> unibus.v1.Original
-	28, // 27: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
-	29, // 28: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
-	27, // 29: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
-	26, // 30: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
-	25, // 31: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
-	32, // 32: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
-	31, // 33: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
-	27, // 34: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
-	46, // 35: unibus.v1.FindReplierRequest.room:type_name -> unibus.v1.RoomRef
-	36, // 36: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
-	37, // 37: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
-	38, // 38: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
-	36, // 39: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
-	22, // 40: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
-	26, // 41: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
-	40, // 42: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
-	39, // 43: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
-	31, // 44: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
-	26, // 45: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
-	26, // 46: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
-	46, // 47: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
-	42, // 48: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
-	27, // 49: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
-	25, // 50: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
-	47, // 51: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
-	22, // 52: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
-	43, // 53: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
-	15, // 54: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
-	15, // 55: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
-	30, // 56: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
-	41, // 57: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
-	33, // 58: unibus.v1.MessageService.FindReplier:input_type -> unibus.v1.FindReplierRequest
-	20, // 59: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
-	20, // 60: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
-	35, // 61: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
-	44, // 62: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
-	34, // 63: unibus.v1.MessageService.FindReplier:output_type -> unibus.v1.FindReplierResponse
-	59, // [59:64] is the sub-list for method output_type
-	54, // [54:59] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	15, // 10: unibus.v1.SealedBody.run:type_name -> unibus.v1.RunPlace
+	2,  // 11: unibus.v1.Envelope.headers:type_name -> unibus.v1.Header
+	11, // 12: unibus.v1.SealedRun.head:type_name -> unibus.v1.SealedBody
+	14, // 13: unibus.v1.SealedRun.items:type_name -> unibus.v1.RunItem
+	2,  // 14: unibus.v1.RunItem.headers:type_name -> unibus.v1.Header
+	16, // 15: unibus.v1.SealedContent.run:type_name -> unibus.v1.Run
+	16, // 16: unibus.v1.SealedContent.envelopes:type_name -> unibus.v1.Run
+	3,  // 17: unibus.v1.PublishRequest.messages:type_name -> unibus.v1.OutgoingMessage
+	6,  // 18: unibus.v1.PublishRequest.find_ids:type_name -> unibus.v1.MessageId
+	5,  // 19: unibus.v1.PublishRequest.upload_change:type_name -> unibus.v1.UploadChange
+	20, // 20: unibus.v1.PublishOutcome.stored:type_name -> unibus.v1.Stored
+	20, // 21: unibus.v1.PublishOutcome.duplicate:type_name -> unibus.v1.Stored
+	22, // 22: unibus.v1.PublishOutcome.reject:type_name -> unibus.v1.Reject
+	21, // 23: unibus.v1.PublishOutcome.accepted:type_name -> unibus.v1.Accepted
+	19, // 24: unibus.v1.PublishResponse.outcomes:type_name -> unibus.v1.PublishOutcome
+	24, // 25: unibus.v1.PublishResponse.failure:type_name -> unibus.v1.Failure
+	8,  // 26: unibus.v1.PublishResponse.found_ids:type_name -> unibus.v1.FoundId
+	26, // 27: unibus.v1.Delivery.message:type_name -> unibus.v1.StoredMessage
+	49, // 28: unibus.v1.Delivery.roster:type_name -> unibus.v1.RosterEntry
+	26, // 29: unibus.v1.Delivery.part:type_name -> unibus.v1.StoredMessage
+	27, // 30: unibus.v1.Delivery.run:type_name -> unibus.v1.StoredRun
+	2,  // 31: unibus.v1.StoredMessage.headers:type_name -> unibus.v1.Header
+	28, // 32: unibus.v1.StoredMessage.original:type_name -> unibus.v1.Original
+	28, // 33: unibus.v1.StoredRun.originals:type_name -> unibus.v1.Original
+	32, // 34: unibus.v1.StartFrom.latest:type_name -> unibus.v1.Latest
+	33, // 35: unibus.v1.StartFrom.earliest:type_name -> unibus.v1.Earliest
+	31, // 36: unibus.v1.SubscribeRequest.start:type_name -> unibus.v1.StartFrom
+	30, // 37: unibus.v1.SubscribeRequest.resume:type_name -> unibus.v1.RoomPosition
+	29, // 38: unibus.v1.SubscribeRequest.restored_from:type_name -> unibus.v1.Position
+	36, // 39: unibus.v1.SubscribeRequest.selector:type_name -> unibus.v1.RequestSelector
+	35, // 40: unibus.v1.SubscribeRequest.origin:type_name -> unibus.v1.SubscriptionOrigin
+	31, // 41: unibus.v1.SubscriptionOrigin.start:type_name -> unibus.v1.StartFrom
+	50, // 42: unibus.v1.FindReplierRequest.room:type_name -> unibus.v1.RoomRef
+	40, // 43: unibus.v1.SubscribeResponse.batch:type_name -> unibus.v1.DeliveryBatch
+	41, // 44: unibus.v1.SubscribeResponse.caught_up:type_name -> unibus.v1.CaughtUp
+	42, // 45: unibus.v1.SubscribeResponse.heartbeat:type_name -> unibus.v1.Heartbeat
+	40, // 46: unibus.v1.SubscribeResponse.ephemeral:type_name -> unibus.v1.DeliveryBatch
+	25, // 47: unibus.v1.DeliveryBatch.deliveries:type_name -> unibus.v1.Delivery
+	30, // 48: unibus.v1.CaughtUp.positions:type_name -> unibus.v1.RoomPosition
+	44, // 49: unibus.v1.Heartbeat.restore:type_name -> unibus.v1.Restore
+	43, // 50: unibus.v1.Heartbeat.opening:type_name -> unibus.v1.Opening
+	35, // 51: unibus.v1.Opening.origin:type_name -> unibus.v1.SubscriptionOrigin
+	30, // 52: unibus.v1.Opening.positions:type_name -> unibus.v1.RoomPosition
+	30, // 53: unibus.v1.Restore.cuts:type_name -> unibus.v1.RoomPosition
+	50, // 54: unibus.v1.FetchRangeRequest.room:type_name -> unibus.v1.RoomRef
+	46, // 55: unibus.v1.FetchRangeRequest.page:type_name -> unibus.v1.PageRequest
+	31, // 56: unibus.v1.PageRequest.from:type_name -> unibus.v1.StartFrom
+	29, // 57: unibus.v1.PageRequest.position:type_name -> unibus.v1.Position
+	51, // 58: unibus.v1.PageExtent.room:type_name -> unibus.v1.Room
+	25, // 59: unibus.v1.FetchRangeResponse.deliveries:type_name -> unibus.v1.Delivery
+	47, // 60: unibus.v1.FetchRangeResponse.page:type_name -> unibus.v1.PageExtent
+	18, // 61: unibus.v1.MessageService.Publish:input_type -> unibus.v1.PublishRequest
+	18, // 62: unibus.v1.MessageService.PublishStream:input_type -> unibus.v1.PublishRequest
+	34, // 63: unibus.v1.MessageService.Subscribe:input_type -> unibus.v1.SubscribeRequest
+	45, // 64: unibus.v1.MessageService.FetchRange:input_type -> unibus.v1.FetchRangeRequest
+	37, // 65: unibus.v1.MessageService.FindReplier:input_type -> unibus.v1.FindReplierRequest
+	23, // 66: unibus.v1.MessageService.Publish:output_type -> unibus.v1.PublishResponse
+	23, // 67: unibus.v1.MessageService.PublishStream:output_type -> unibus.v1.PublishResponse
+	39, // 68: unibus.v1.MessageService.Subscribe:output_type -> unibus.v1.SubscribeResponse
+	48, // 69: unibus.v1.MessageService.FetchRange:output_type -> unibus.v1.FetchRangeResponse
+	38, // 70: unibus.v1.MessageService.FindReplier:output_type -> unibus.v1.FindReplierResponse
+	66, // [66:71] is the sub-list for method output_type
+	61, // [61:66] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_unibus_v1_message_proto_init() }
@@ -4107,32 +4534,34 @@ func file_unibus_v1_message_proto_init() {
 		return
 	}
 	file_unibus_v1_room_proto_init()
+	file_unibus_v1_message_proto_msgTypes[1].OneofWrappers = []any{}
 	file_unibus_v1_message_proto_msgTypes[9].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[14].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[17].OneofWrappers = []any{
 		(*PublishOutcome_Stored)(nil),
 		(*PublishOutcome_Duplicate)(nil),
 		(*PublishOutcome_Reject)(nil),
 		(*PublishOutcome_Accepted)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[20].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[23].OneofWrappers = []any{
 		(*Delivery_Message)(nil),
 		(*Delivery_Roster)(nil),
 		(*Delivery_Part)(nil),
+		(*Delivery_Run)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[25].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[29].OneofWrappers = []any{
 		(*StartFrom_Latest)(nil),
 		(*StartFrom_Earliest)(nil),
 		(*StartFrom_Sequence)(nil),
 		(*StartFrom_TimeMs)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[28].OneofWrappers = []any{}
-	file_unibus_v1_message_proto_msgTypes[33].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[32].OneofWrappers = []any{}
+	file_unibus_v1_message_proto_msgTypes[37].OneofWrappers = []any{
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_CaughtUp)(nil),
 		(*SubscribeResponse_Heartbeat)(nil),
 		(*SubscribeResponse_Ephemeral)(nil),
 	}
-	file_unibus_v1_message_proto_msgTypes[40].OneofWrappers = []any{
+	file_unibus_v1_message_proto_msgTypes[44].OneofWrappers = []any{
 		(*PageRequest_From)(nil),
 		(*PageRequest_Position)(nil),
 	}
@@ -4142,7 +4571,7 @@ func file_unibus_v1_message_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_message_proto_rawDesc), len(file_unibus_v1_message_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   43,
+			NumMessages:   47,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -851,7 +851,10 @@ type RosterEvent struct {
 	// For create and policy: the time for which the room remembers a message id, from two minutes to a day, in
 	// milliseconds. A shorter time also applies to the ids that the room has. Not set = as before, at first a day. Nodes
 	// ignore it below feature level 15.
-	IdWindowMs    *uint64 `protobuf:"varint,32,opt,name=id_window_ms,json=idWindowMs,proto3,oneof" json:"id_window_ms,omitempty"`
+	IdWindowMs *uint64 `protobuf:"varint,32,opt,name=id_window_ms,json=idWindowMs,proto3,oneof" json:"id_window_ms,omitempty"`
+	// For the creation of an encrypted room: it never takes a readable id, so publishers send no
+	// MessageId.readable_hashes, whatever a node says.
+	HidesIds      bool `protobuf:"varint,33,opt,name=hides_ids,json=hidesIds,proto3" json:"hides_ids,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1031,6 +1034,13 @@ func (x *RosterEvent) GetIdWindowMs() uint64 {
 		return *x.IdWindowMs
 	}
 	return 0
+}
+
+func (x *RosterEvent) GetHidesIds() bool {
+	if x != nil {
+		return x.HidesIds
+	}
+	return false
 }
 
 // Payload of a Signed of type "room-invitation": signed by the device of an admin of the room. The holder of the
@@ -1862,7 +1872,7 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"\x04sign\x18\x03 \x01(\bR\x04sign\x12#\n" +
 	"\rshare_history\x18\x04 \x01(\bR\fshareHistory\x126\n" +
 	"\tretention\x18\n" +
-	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\xe8\x06\n" +
+	" \x01(\v2\x18.unibus.v1.RoomRetentionR\tretention\"\x85\a\n" +
 	"\vRosterEvent\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x16\n" +
 	"\x06height\x18\x02 \x01(\x04R\x06height\x12#\n" +
@@ -1892,7 +1902,8 @@ const file_unibus_v1_signed_proto_rawDesc = "" +
 	"\rreturning_key\x18\x1e \x01(\fR\freturningKey\x12#\n" +
 	"\rended_devices\x18\x1f \x03(\fR\fendedDevices\x12%\n" +
 	"\fid_window_ms\x18  \x01(\x04H\x04R\n" +
-	"idWindowMs\x88\x01\x01B\x0e\n" +
+	"idWindowMs\x88\x01\x01\x12\x1b\n" +
+	"\thides_ids\x18! \x01(\bR\bhidesIdsB\x0e\n" +
 	"\f_until_ackedB\v\n" +
 	"\t_keyringsB\t\n" +
 	"\a_guestsB\x0e\n" +

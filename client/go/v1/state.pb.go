@@ -447,7 +447,7 @@ type StateTerms struct {
 	TtlMs uint64 `protobuf:"varint,1,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	// For a schedule: its times.
 	Timetable *Timetable `protobuf:"bytes,2,opt,name=timetable,proto3" json:"timetable,omitempty"`
-	// For a schedule: the headers of its messages.
+	// For a schedule: the headers of its messages that nodes see.
 	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
 	// For a signed key: a position that the writer has seen, at least the revision of the key's last change.
 	Basis uint64 `protobuf:"varint,4,opt,name=basis,proto3" json:"basis,omitempty"`
@@ -456,7 +456,13 @@ type StateTerms struct {
 	// In an encrypted room: the writer's current keyring for state (32 bytes), or else EPOCH_STALE.
 	KeyringId []byte `protobuf:"bytes,6,opt,name=keyring_id,json=keyringId,proto3" json:"keyring_id,omitempty"`
 	// In a signed room: SHA-256 of the payload of the newest roster event (32 bytes), or else EPOCH_STALE.
-	RosterHash    []byte `protobuf:"bytes,7,opt,name=roster_hash,json=rosterHash,proto3" json:"roster_hash,omitempty"`
+	RosterHash []byte `protobuf:"bytes,7,opt,name=roster_hash,json=rosterHash,proto3" json:"roster_hash,omitempty"`
+	// For a schedule in an encrypted room: the plaintext of its body is an Envelope. See SealedBody.has_envelope.
+	HasEnvelope bool `protobuf:"varint,8,opt,name=has_envelope,json=hasEnvelope,proto3" json:"has_envelope,omitempty"`
+	// For a schedule in an encrypted room: see SealedBody.naming_key.
+	NamingKey uint64 `protobuf:"fixed64,9,opt,name=naming_key,json=namingKey,proto3" json:"naming_key,omitempty"`
+	// For a schedule that fires once, in a plaintext room that is not signed: StoredMessage.id of its message.
+	Id            string `protobuf:"bytes,10,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -540,13 +546,34 @@ func (x *StateTerms) GetRosterHash() []byte {
 	return nil
 }
 
+func (x *StateTerms) GetHasEnvelope() bool {
+	if x != nil {
+		return x.HasEnvelope
+	}
+	return false
+}
+
+func (x *StateTerms) GetNamingKey() uint64 {
+	if x != nil {
+		return x.NamingKey
+	}
+	return 0
+}
+
+func (x *StateTerms) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 // The content of an entry. In encrypted and signed rooms it is signed, except for a lock without a body.
 type StateContent struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The terms.
 	Terms *StateTerms `protobuf:"bytes,1,opt,name=terms,proto3" json:"terms,omitempty"`
 	// The value, or the body of a schedule's messages; at most 64 KiB. In an encrypted room it is sealed: 24 bytes of nonce,
-	// then XChaCha20-Poly1305, which adds 40 bytes in all.
+	// then XChaCha20-Poly1305, which adds 40 bytes in all. An Envelope may have 24 KiB more.
 	Body []byte `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
 	// 64 bytes by the device's key over "unibus/state/v1\0" || cluster id || room id || kind (1 byte) || SHA-256(name) ||
 	// SHA-256(encoded terms) || SHA-256(body). Terms are encoded with their fields in ascending order.
@@ -1726,7 +1753,7 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\n" +
 	"ZoneOffset\x12\x17\n" +
 	"\afrom_ms\x18\x01 \x01(\x04R\x06fromMs\x12\x18\n" +
-	"\aseconds\x18\x02 \x01(\x11R\aseconds\"\xf7\x01\n" +
+	"\aseconds\x18\x02 \x01(\x11R\aseconds\"\xc9\x02\n" +
 	"\n" +
 	"StateTerms\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x04R\x05ttlMs\x122\n" +
@@ -1737,7 +1764,12 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\n" +
 	"keyring_id\x18\x06 \x01(\fR\tkeyringId\x12\x1f\n" +
 	"\vroster_hash\x18\a \x01(\fR\n" +
-	"rosterHash\"\x9a\x01\n" +
+	"rosterHash\x12!\n" +
+	"\fhas_envelope\x18\b \x01(\bR\vhasEnvelope\x12\x1d\n" +
+	"\n" +
+	"naming_key\x18\t \x01(\x06R\tnamingKey\x12\x0e\n" +
+	"\x02id\x18\n" +
+	" \x01(\tR\x02id\"\x9a\x01\n" +
 	"\fStateContent\x12+\n" +
 	"\x05terms\x18\x01 \x01(\v2\x15.unibus.v1.StateTermsR\x05terms\x12\x12\n" +
 	"\x04body\x18\x02 \x01(\fR\x04body\x12\x1c\n" +

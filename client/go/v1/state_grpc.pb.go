@@ -48,7 +48,7 @@ type StateServiceClient interface {
 	WatchState(ctx context.Context, in *WatchStateRequest, opts ...grpc.CallOption) (*WatchStateResponse, error)
 	// Makes a held lock last for its time to live from now on. This is not a change. Safe to repeat.
 	RenewLock(ctx context.Context, in *RenewLockRequest, opts ...grpc.CallOption) (*RenewLockResponse, error)
-	// Lists the keyrings of a room's state that some device of a member has not been given.
+	// Lists the keyrings of a room's state and naming key that some device of a member has not been given.
 	FindMissingWraps(ctx context.Context, in *FindMissingWrapsRequest, opts ...grpc.CallOption) (*FindMissingWrapsResponse, error)
 }
 
@@ -141,7 +141,7 @@ type StateServiceServer interface {
 	WatchState(context.Context, *WatchStateRequest) (*WatchStateResponse, error)
 	// Makes a held lock last for its time to live from now on. This is not a change. Safe to repeat.
 	RenewLock(context.Context, *RenewLockRequest) (*RenewLockResponse, error)
-	// Lists the keyrings of a room's state that some device of a member has not been given.
+	// Lists the keyrings of a room's state and naming key that some device of a member has not been given.
 	FindMissingWraps(context.Context, *FindMissingWrapsRequest) (*FindMissingWrapsResponse, error)
 	mustEmbedUnimplementedStateServiceServer()
 }

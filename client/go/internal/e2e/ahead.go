@@ -1,6 +1,6 @@
 package e2e
 
-// This file verifies the signatures of upcoming messages on other cores. Whether bytes are signed by a key depends on no
+// This file verifies the signatures of upcoming messages, and hashes their records, on other cores. Neither depends on an
 // earlier message. The reader makes every other check itself, in order, and repeats a verification that has failed here.
 
 import (
@@ -21,13 +21,13 @@ const (
 	// messagesPerSignatureMax has had its own. The first messages load the keys.
 	signaturesAloneMax      = 3
 	messagesPerSignatureMax = 8
-	// Long runs are worth help from this many upcoming messages on, which have four signatures.
-	runMessagesAheadMin = 4 * runMessagesMax
+	// Long runs are worth help from this many upcoming messages on, which are two full records.
+	runMessagesAheadMin = 2 * RunMessagesMax
 )
 
 // lookahead is a reader's place in the batch that it opens.
 type lookahead struct {
-	upcoming []*v1.Delivery
+	upcoming []Delivered
 	// The reader has begun to open the first `passed` of upcoming, and has verified `signatures` of them.
 	passed     int
 	signatures int
@@ -61,7 +61,7 @@ func (a *lookahead) isWorthHelp() bool {
 
 // ReadAhead announces the entries of one room that are about to be opened in this order, of which any may be left out.
 // They must not change meanwhile. Call [Reader.EndReadAhead] afterwards.
-func (r *Reader) ReadAhead(deliveries []*v1.Delivery) {
+func (r *Reader) ReadAhead(deliveries []Delivered) {
 	r.EndReadAhead()
 	r.ahead.upcoming = deliveries
 }
@@ -110,7 +110,8 @@ func (r *Reader) startHelpers(first Entry, protection Protection) {
 		result := &p.results[index]
 		result.once.Do(func() {
 			if message := upcoming[index].GetMessage(); message != nil {
-				result.fill(keyrings, Entry{Room: first.Room, IsEphemeral: first.IsEphemeral, Message: message}, protection)
+				e := Entry{Room: first.Room, IsEphemeral: first.IsEphemeral, Message: message, Item: upcoming[index].Item}
+				result.fill(keyrings, e, protection)
 			}
 			result.isDone.Store(true)
 		})
@@ -152,17 +153,14 @@ func (p *precheck) fill(keyrings *keyringCache, e Entry, protection Protection) 
 		p.signature = keyrings.keys.signatureOf(e)
 	default:
 		// The later messages of a run carry the same head.
-		if p.sealed = parseSealed(e.Message.Body); p.sealed != nil && p.sealed.Run.GetPosition() == 0 {
-			p.megolm = olm.Verify(p.sealed.SessionId, p.sealed.Ciphertext)
+		if p.sealed = e.sealedBody(); p.sealed == nil || e.position(p.sealed) > 0 {
+			return
+		}
+		p.megolm = olm.Verify(p.sealed.SessionId, p.sealed.Ciphertext)
+		if e.Item.record != nil {
+			e.Item.record.hashItems()
 		}
 	}
-}
-
-func (p *precheck) sealedBody(e Entry) *v1.SealedBody {
-	if p == nil || p.sealed == nil {
-		return parseSealed(e.Message.Body)
-	}
-	return p.sealed
 }
 
 func (p *precheck) verifiedMegolm() olm.Verified {

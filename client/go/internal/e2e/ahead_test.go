@@ -19,9 +19,9 @@ func (w *world) readAll(entries []Entry, isAnnounced bool) (results []string, pr
 	reader := w.alice.NewReader()
 	if isAnnounced {
 		// The first entry is no message.
-		deliveries := []*v1.Delivery{{}}
+		deliveries := []Delivered{{Delivery: &v1.Delivery{}}}
 		for _, e := range entries {
-			deliveries = append(deliveries, &v1.Delivery{Entry: &v1.Delivery_Message{Message: e.Message}})
+			deliveries = append(deliveries, Delivered{&v1.Delivery{Entry: &v1.Delivery_Message{Message: e.Message}}, e.Item})
 		}
 		reader.ReadAhead(deliveries)
 		defer reader.EndReadAhead()
@@ -105,6 +105,28 @@ func TestOnlyManyRunsStartHelpers(t *testing.T) {
 	w.readsTheSameAhead(withLies(sealMany(w.writer(w.bob), 11, 256)), 255)
 }
 
+func TestRecordsAreVerifiedAheadWithTheSameResults(t *testing.T) {
+	w := newWorld(t, stored())
+	writer := w.writer(w.bob)
+	var records []*v1.SealedRun
+	for range 4 {
+		records = append(records, decodeRecord(must(writer.Seal(numbered(RunMessagesMax), nil)).Body))
+	}
+	records[1].Items[7].Ciphertext[0] ^= 1
+	records[2].Head.Ciphertext[9] ^= 1
+	deliver := func() (entries []Entry) {
+		for _, record := range records {
+			entries = append(entries, delivered(writer, uint64(11+len(entries)), record, RunMessagesMax)...)
+		}
+		return entries
+	}
+
+	expected, _ := w.readAll(deliver(), false)
+	if found, prechecks := w.readAll(deliver(), true); !slices.Equal(found, expected) || prechecks != 255 {
+		t.Errorf("found %q with %d prechecks, expected %q with 255", found, prechecks, expected)
+	}
+}
+
 func TestAnUnchangedEntryIsVerifiedOnceAndJudgedEachTime(t *testing.T) {
 	inBothRooms(t, func(w *world) {
 		w.add(w.alice, about(v1.RosterOp_ROSTER_OP_ADD, w.eve, v1.RoomRole_ROOM_ROLE_READER))
@@ -113,8 +135,8 @@ func TestAnUnchangedEntryIsVerifiedOnceAndJudgedEachTime(t *testing.T) {
 		seals := w.seals(w.alice)
 		opens := func(entry *v1.StateEntry, expected string) {
 			w.Helper()
-			body, refusal, err := seals.Open(w.Context(), proto.CloneOf(entry))
-			if found := string(body) + string(refusal); found != expected || err != nil {
+			opened, refusal, err := seals.Open(w.Context(), proto.CloneOf(entry))
+			if found := string(opened.Body) + string(refusal); found != expected || err != nil {
 				w.Errorf("found %q and %v, expected %q", found, err, expected)
 			}
 		}

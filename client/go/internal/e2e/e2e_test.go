@@ -48,13 +48,15 @@ type world struct {
 	history   uint64
 	notices   []*v1.RestoreNotice
 	keyrings  map[hash]*v1.StoredKeyring
+	naming    *v1.GetNamingKeyResponse
 
 	alice, bob, eve *Keys
 }
 
 // newWorld has a room of alice, who is the root, and the member bob. Roster events are ten sequences apart.
-func newWorld(t *testing.T, policy *v1.RoomPolicy) *world {
+func newWorld(t *testing.T, policy *v1.RoomPolicy, changes ...func(creation *v1.RosterEvent)) *world {
 	w := &world{T: t, users: map[string]*Keys{}, policy: policy, keyrings: map[hash]*v1.StoredKeyring{}}
+	w.naming = &v1.GetNamingKeyResponse{}
 	w.authority = must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))
 	w.alice = w.user("alice")
 	w.bob = w.user("bob")
@@ -65,6 +67,9 @@ func newWorld(t *testing.T, policy *v1.RoomPolicy) *world {
 	creation.Subject = subject
 	creation.Policy = policy
 	creation.Keyrings = new(true)
+	for _, change := range changes {
+		change(creation)
+	}
 	w.add(w.alice, creation)
 	w.add(w.alice, about(v1.RosterOp_ROSTER_OP_ADD, w.bob, memberRole))
 	return w
@@ -165,6 +170,11 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 			ring.Wraps = append(ring.Wraps, wrap.Ciphertext)
 		}
 		w.keyrings[signed.Sum(put.Keyring.Payload)] = ring
+		if content := (&v1.Keyring{}); signed.Peek(put.Keyring, content) == nil && content.Terms.IsForNames {
+			w.naming.Keyring = ring
+		}
+	case *v1.GetNamingKeyResponse:
+		proto.Merge(answer, w.naming)
 	case *v1.GetKeyringResponse:
 		answer.Keyring = w.keyrings[signed.HashOf(request.(*v1.GetKeyringRequest).KeyringId)]
 	case *v1.ListRestoresResponse:
@@ -175,9 +185,11 @@ func (w *world) Invoke(_ context.Context, _ string, request, answer any, _ ...gr
 
 func (w *world) writer(keys *Keys) *Writer { return must(keys.NewWriter(w.Context(), roomID)) }
 
+func (w *world) namer(keys *Keys) *Namer { return must(keys.Namer(w.Context(), roomID)) }
+
 // seal returns a message as a node shows it. The sequence 0 stands for an ephemeral message.
 func seal(writer *Writer, sequence uint64, text string) Entry {
-	return shown(writer, sequence, must(writer.Seal(Draft{Body: []byte(text)}))[0].Body)
+	return shown(writer, sequence, must(writer.Seal([]Envelope{{Body: []byte(text)}}, nil)).Body)
 }
 
 func shown(writer *Writer, sequence uint64, body []byte) Entry {

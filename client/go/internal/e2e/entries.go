@@ -77,10 +77,10 @@ type Sealed struct {
 	own     *ownKeyring
 }
 
-// Seal encrypts a body if the room is encrypted, and signs it with its terms. After EPOCH_STALE, pass the result to
-// Renew.
+// Seal encrypts a body if the room is encrypted, and signs it with its terms. For a schedule, it also encrypts the headers
+// and the id of the terms, and needs a namer as [Writer.Seal] does. After EPOCH_STALE, pass the result to Renew.
 func (e *Entries) Seal(
-	ctx context.Context, kind v1.StateKind, name string, terms *v1.StateTerms, body []byte,
+	ctx context.Context, kind v1.StateKind, name string, terms *v1.StateTerms, body []byte, namer *Namer,
 ) (Sealed, error) {
 	at := place{e.keys.cluster, e.room, kind, name}
 	content := &v1.StateContent{Terms: proto.CloneOf(terms), Body: body}
@@ -91,6 +91,14 @@ func (e *Entries) Seal(
 		if sealed.own, shared, err = e.current(ctx, terms); err != nil {
 			return Sealed{}, err
 		}
+		if kind == v1.StateKind_STATE_KIND_SCHEDULE {
+			body = (&Envelope{terms.Headers, terms.Id, body}).appendTo(nil)
+			content.Terms.Headers = namer.shown(content.Terms.Headers)
+			content.Terms.Id = ""
+			content.Terms.HasEnvelope = true
+			content.Terms.NamingKey = namer.statedKey()
+		}
+
 		ring := shared.ring
 		repeats := terms.GetTimetable().GetEveryMs() > 0 || terms.GetTimetable().GetCalendar() != nil
 		if repeats && !sealed.own.audience.roster.policy.ShareHistory {
@@ -225,15 +233,16 @@ func (e *Entries) IsFresh(ctx context.Context, kind v1.StateKind, keyringID []by
 	return ring.terms.Epoch == wanted.Epoch && bytes.Equal(ring.terms.RosterHash, wanted.RosterHash) && hasAudience, nil
 }
 
-// Open verifies an entry, and returns its body.
-func (e *Entries) Open(ctx context.Context, entry *v1.StateEntry) ([]byte, Refusal, error) {
+// Open verifies an entry, and returns its body, with the headers and the id of a schedule's messages.
+func (e *Entries) Open(ctx context.Context, entry *v1.StateEntry) (Envelope, Refusal, error) {
 	opened, refusal, err := e.keyrings.openEntry(ctx, e.room, entry)
-	return opened.body, refusal, err
+	return opened.Envelope, refusal, err
 }
 
-// authored is a body whose signature was verified.
+// authored is the content of an entry whose signature was verified.
 type authored struct {
-	body []byte
+	Envelope
+	seed Seed
 	// fingerprint belongs to the user key that vouches for the signing device.
 	fingerprint hash
 	// event is the roster event that the author has signed.
@@ -273,7 +282,7 @@ func (c *keyringCache) openEntry(ctx context.Context, room string, entry *v1.Sta
 		}
 	}
 	height, isKnown := r.heights[opened.event]
-	if !isKnown || !opened.isBy(r.standingAfter(entry.User, height)) {
+	if !isKnown || !r.standingAfter(entry.User, height).mayPublishWith(opened.fingerprint) {
 		return authored{}, GhostSender, nil
 	}
 	return opened, "", nil
@@ -287,11 +296,6 @@ func (c *keyringCache) verifyAhead(room string, entry *v1.StateEntry, protection
 	} else if ring := c.loaded(entry.Content.GetTerms().GetKeyringId()); ring != nil {
 		at.isSignedBy(ring.deviceKey, entry.Content, &c.verified)
 	}
-}
-
-// isBy reports whether the author has the user key of a member who may publish.
-func (a authored) isBy(member standing) bool {
-	return member.role >= memberRole && member.fingerprint == a.fingerprint
 }
 
 func (p place) isSignedBy(key []byte, content *v1.StateContent, known *verifiedSet) bool {
@@ -313,7 +317,11 @@ func (p place) openSigned(entry *v1.StateEntry, known *verifiedSet) (authored, R
 		!p.isSignedBy(device.Ed25519Key, content, known) {
 		return authored{}, Forged
 	}
-	return authored{content.Body, signed.Sum(content.Actor.UserKey), signed.HashOf(content.Terms.GetRosterHash())}, ""
+	return authored{
+		Envelope:    Envelope{Headers: content.Terms.GetHeaders(), Body: content.Body},
+		fingerprint: signed.Sum(content.Actor.UserKey),
+		event:       signed.HashOf(content.Terms.GetRosterHash()),
+	}, ""
 }
 
 func (p place) openSealed(entry *v1.StateEntry, ring *keyring, known *verifiedSet) (authored, Refusal) {
@@ -321,7 +329,7 @@ func (p place) openSealed(entry *v1.StateEntry, ring *keyring, known *verifiedSe
 	content := entry.Content
 	terms := ring.terms
 	isAuthors := terms.User == entry.User && bytes.Equal(terms.DeviceId, entry.DeviceId)
-	if !terms.IsForState || !isAuthors || string(terms.RoomId) != p.room {
+	if !terms.IsForState || terms.IsForNames || !isAuthors || string(terms.RoomId) != p.room {
 		return authored{}, BadCert
 	}
 	// Every reader could seal a body, so only the signature proves the author.
@@ -332,22 +340,34 @@ func (p place) openSealed(entry *v1.StateEntry, ring *keyring, known *verifiedSe
 	if err != nil {
 		return authored{}, Forged
 	}
-	return authored{body, ring.fingerprint, signed.HashOf(terms.RosterHash)}, ""
+
+	envelope := Envelope{Headers: content.Terms.Headers, Body: body}
+	if content.Terms.HasEnvelope {
+		var isValid bool
+		if envelope, isValid = parseEnvelope(body); !isValid {
+			return authored{}, Misbound
+		}
+	}
+	seed := newSeed(ring.reasonsKey(), content.Body[:saltBytes])
+	return authored{envelope, seed, ring.fingerprint, signed.HashOf(terms.RosterHash)}, ""
 }
 
 // ShareOrWarn shares the keyrings of the state for a call that does not depend on that.
 func (e *Entries) ShareOrWarn(ctx context.Context) {
-	if !e.isEncrypted {
-		return
+	if e.isEncrypted {
+		e.keys.shareOrWarn(ctx, e.room)
 	}
-	if _, err := e.keys.ShareState(ctx, e.room); err != nil && ctx.Err() == nil {
+}
+
+func (k *Keys) shareOrWarn(ctx context.Context, room string) {
+	if _, err := k.ShareState(ctx, room); err != nil && ctx.Err() == nil {
 		fault.Warn("KEYS_NOT_SHARED", "new members could not be given the keys of a room's state", "error", err)
 	}
 }
 
-// ShareState gives the keyrings of an encrypted room's state to the readers that lack them, and returns the number of
-// new wraps. The nodes say who lacks which, but the readers come from the verified audience, so no keyring reaches an
-// outsider.
+// ShareState gives the keyrings of an encrypted room's state and naming key to the readers that lack them, and returns the
+// number of new wraps. The nodes say who lacks which, but the readers come from the verified audience, so no keyring
+// reaches an outsider.
 func (k *Keys) ShareState(ctx context.Context, room string) (int, error) {
 	var found *audience
 	given := 0

@@ -59,15 +59,19 @@ func (w *world) entry(author *Keys, kind v1.StateKind, terms *v1.StateTerms) *v1
 	if err := seals.Renew(w.Context(), Sealed{Content: &v1.StateContent{Terms: terms}}); err != nil {
 		w.Fatal(err)
 	}
-	content := must(seals.Seal(w.Context(), kind, "name", terms, []byte("body"))).Content
+	var namer *Namer
+	if w.policy.Encrypt && HasHidden(terms.Headers) {
+		namer = w.namer(author)
+	}
+	content := must(seals.Seal(w.Context(), kind, "name", terms, []byte("body"), namer)).Content
 	device := author.identity.Device
 	return &v1.StateEntry{Kind: kind, Name: "name", User: device.User, DeviceId: device.DeviceId, Content: content}
 }
 
 func (w *world) opens(entry *v1.StateEntry, expected string) {
 	w.Helper()
-	body, refusal, err := w.seals(w.alice).Open(w.Context(), entry)
-	if found := string(body) + string(refusal); found != expected || err != nil {
+	opened, refusal, err := w.seals(w.alice).Open(w.Context(), entry)
+	if found := string(opened.Body) + string(refusal); found != expected || err != nil {
 		w.Errorf("found %q and %v, expected %q", found, err, expected)
 	}
 }
@@ -108,7 +112,7 @@ func TestAKeyringOfMessagesSealsNoEntry(t *testing.T) {
 	entry := w.entry(w.bob, keyKind, &v1.StateTerms{})
 	seals := w.seals(w.bob)
 	seals.own = w.writer(w.bob).ownKeyring
-	entry.Content = must(seals.Seal(w.Context(), keyKind, "name", &v1.StateTerms{}, nil)).Content
+	entry.Content = must(seals.Seal(w.Context(), keyKind, "name", &v1.StateTerms{}, nil, nil)).Content
 	w.opens(entry, "BAD_CERT")
 }
 
@@ -157,6 +161,25 @@ func (w *world) fires(reader *Reader, e Entry, expected Refusal) {
 }
 
 var hourly = &v1.Timetable{Times: &v1.Timetable_EveryMs{EveryMs: hourMs}}
+
+func TestAScheduleHidesItsHeadersAndItsID(t *testing.T) {
+	w := newWorld(t, stored())
+	due := nowMs()
+	terms := &v1.StateTerms{
+		Timetable: &v1.Timetable{Times: &v1.Timetable_AtMs{AtMs: due}},
+		Headers:   []*v1.Header{{Name: "kind", Value: "canary"}},
+		Id:        "canary-1",
+	}
+	schedule := w.entry(w.bob, scheduleKind, terms)
+	if stored := signed.Encode(schedule); bytes.Contains(stored, []byte("canary")) || schedule.Content.Terms.NamingKey == 0 {
+		t.Errorf("the nodes get %v", schedule)
+	}
+
+	opened := must(w.alice.NewReader().Open(t.Context(), fire(schedule, 20, due)))
+	if opened.ID != "canary-1" || opened.Headers[0].Value != "canary" || opened.Headers[1].Name != scheduleHeader {
+		t.Errorf("found %v", opened.Envelope)
+	}
+}
 
 func TestAnAlteredFiringIsRefused(t *testing.T) {
 	inBothRooms(t, func(w *world) {

@@ -162,7 +162,8 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	r.ahead.signatures++
 	refusal, err = r.withRoster(ctx, room, e, func(current *roster) Refusal {
 		height := current.heightAt(e.Sequence)
-		if !author.isBy(current.standingAfter(e.Message.User, height)) || current.hasEndedDevice(e.Message.DeviceId, height) {
+		mayPublish := current.standingAfter(e.Message.User, height).mayPublishWith(author.fingerprint)
+		if !mayPublish || current.hasEndedDevice(e.Message.DeviceId, height) {
 			return GhostSender
 		}
 		return ""
@@ -206,7 +207,9 @@ func (r *Reader) openFiring(ctx context.Context, room *readRoom, e Entry, opened
 	if refusal != "" || err != nil {
 		return refusal, err
 	}
-	opened.Headers = opened.Headers[:len(opened.Headers)-1]
-	opened.Body = author.body
+	added := e.Message.Headers[len(schedule.Content.Terms.Headers) : len(e.Message.Headers)-1]
+	opened.Envelope = author.Envelope
+	opened.Headers = slices.Concat(author.Headers, added)
+	opened.Seed = author.seed
 	return "", nil
 }

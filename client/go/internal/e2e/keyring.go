@@ -36,6 +36,8 @@ type keyring struct {
 	secret      []byte
 	// entryCipher returns the cipher of keys, locks and schedules.
 	entryCipher func() cipher.AEAD
+	// reasonsKey returns the start of the seed of a schedule's messages.
+	reasonsKey func() []byte
 }
 
 // must unwraps the result of a call that fails only for a key of the wrong length.
@@ -86,11 +88,15 @@ func (k *Keys) unlock(stored *v1.StoredKeyring) (*keyring, Refusal) {
 		fingerprint: signed.Sum(stored.Actor.UserKey),
 	}
 	ring.entryCipher = sync.OnceValue(func() cipher.AEAD { return must(chacha20poly1305.NewX(derive(ring.secret, "state"))) })
+	ring.reasonsKey = sync.OnceValue(func() []byte { return derive(ring.secret, "reasons") })
 	fits := func(secret []byte) bool {
 		ring.secret = secret
 		return len(secret) == len(hash{}) && bytes.Equal(derive(secret, "check"), content.Check)
 	}
 	if bytes.Equal(device.Ed25519Key, k.identity.Device.Ed25519Key) && fits(k.ownSecret(terms)) {
+		return ring, ""
+	}
+	if terms.IsForNames && fits(k.knownNamingSecret(string(terms.RoomId), ring.id)) {
 		return ring, ""
 	}
 	for _, wrap := range stored.Wraps {

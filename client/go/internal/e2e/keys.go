@@ -52,6 +52,8 @@ type Keys struct {
 	rooms recent.Map[roomState]
 	// bases outlast an idle room, because they may be the only record of the values that this device has seen.
 	bases map[string]*Bases
+	// namingSecrets do so too, because a restore may lose this device's wrap.
+	namingSecrets map[string]namingSecret
 }
 
 // roomState is what a device can read again from the nodes, and verify against its pins.
@@ -64,6 +66,9 @@ type roomState struct {
 	creation atomic.Pointer[creation]
 	// removals counts the members whom this program has removed.
 	removals atomic.Uint64
+	// naming guards namer, which is nil until a message has needed it.
+	naming chan struct{}
+	namer  *Namer
 }
 
 // New returns the keys of a device. It refuses a cluster that the trust file does not name.
@@ -77,6 +82,8 @@ func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentia
 		trust:       trust,
 		pins:        newPins(given.KeyStore, pinFolders(given.Authorities), cluster, given.Identity),
 		bases:       map[string]*Bases{},
+
+		namingSecrets: map[string]namingSecret{},
 	}
 	k.knownRoot.Store(given.Root)
 	k.access.reading = make(chan struct{}, 1)
@@ -133,7 +140,7 @@ func (k *Keys) state(room string) *roomState {
 	defer k.mu.Unlock()
 	state := k.rooms.Get(room)
 	if state == nil {
-		state = &roomState{updating: make(chan struct{}, 1)}
+		state = &roomState{updating: make(chan struct{}, 1), naming: make(chan struct{}, 1)}
 		k.rooms.Put(room, state)
 	}
 	return state
@@ -145,6 +152,7 @@ func (k *Keys) ForgetRemoved(room string) {
 	defer k.mu.Unlock()
 	k.rooms.LetGo(room)
 	delete(k.bases, room)
+	delete(k.namingSecrets, room)
 }
 
 // Close saves the noted bases, and frees the memory of all rooms.

@@ -46,8 +46,7 @@ func (k *Keys) newOwnKeyring(ctx context.Context, room string, isForState bool) 
 	o.audience.terms.IsForState = isForState
 	var clientLevel uint32
 	if !isForState {
-		// Only messages form runs.
-		clientLevel = feature.Client
+		clientLevel = feature.Envelopes
 	}
 	if o.ring, err = k.deriveKeyring(o.audience.terms, clientLevel); err != nil {
 		return nil, err
@@ -112,14 +111,19 @@ func (o *ownKeyring) put(ctx context.Context) error {
 		return nil
 	}
 	isOwn := func(to recipient) bool { return bytes.Equal(to.name.DeviceId, o.keys.identity.Device.DeviceId) }
-	rest := slices.DeleteFunc(o.audience.readers(o.ring.terms.IsForState), isOwn)
-	for {
+	return o.keys.putKeyring(ctx, o.ring, slices.DeleteFunc(o.audience.readers(o.ring.terms.IsForState), isOwn), nil)
+}
+
+// putKeyring stores a keyring with its wraps. replaces is the id of the room's naming keyring, or nil.
+func (k *Keys) putKeyring(ctx context.Context, ring *keyring, readers []recipient, replaces []byte) error {
+	for rest := readers; ; {
 		count := min(len(rest), wrapsPerRequest)
-		_, err := v1.NewKeyringServiceClient(o.keys.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
-			Keyring: o.ring.document,
-			Actor:   o.keys.proof,
-			Wraps:   o.keys.wraps(o.ring, rest[:count]),
-			HasMore: count < len(rest),
+		_, err := v1.NewKeyringServiceClient(k.conn).PutKeyring(ctx, &v1.PutKeyringRequest{
+			Keyring:  ring.document,
+			Actor:    k.proof,
+			Wraps:    k.wraps(ring, rest[:count]),
+			Replaces: replaces,
+			HasMore:  count < len(rest),
 		})
 		if rest = rest[count:]; err != nil || len(rest) == 0 {
 			return err
@@ -139,9 +143,8 @@ func (o *ownKeyring) isCurrent() bool {
 			o.untilMs = 0
 		}
 	}
-	r := o.state.roster.Load()
-	return r != nil && r.head() == made.head() && r.epoch() == made.epoch() && r.history == made.history &&
-		now < o.untilMs && o.removals == o.state.removals.Load() && o.audience.endChanges == o.keys.ends.changes.Load()
+	return made.isAsRecentAs(o.state.roster.Load()) && now < o.untilMs && o.removals == o.state.removals.Load() &&
+		o.audience.endChanges == o.keys.ends.changes.Load()
 }
 
 // hasPinnedMore reports whether a program of this device may have pinned a change that a roster lacks.

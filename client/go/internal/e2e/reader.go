@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/crypto/chacha20poly1305"
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
@@ -33,8 +32,8 @@ const (
 const (
 	// A true head has less than half of this size. A reader keeps no larger one, so that senders cannot fill its memory.
 	headBytesMax = 1 << 10
-	// A worker with ordering keys gets the jobs of several runs mixed. This many heads cover 1,024 jobs, which is twice
-	// what a consumer gives out by default.
+	// A worker with ordering keys gets the jobs of several runs mixed. This many heads cover 2,048 jobs, which is four
+	// times what a consumer gives out by default.
 	headsMax = 32
 )
 
@@ -57,6 +56,7 @@ type Entry struct {
 	Sequence    uint64
 	IsEphemeral bool
 	Message     *v1.StoredMessage
+	Item        Item
 	// TimeMs is the log time of the entry, or 0 if it is unknown.
 	TimeMs uint64
 
@@ -72,12 +72,24 @@ func (e Entry) place() uint64 {
 	return e.Sequence
 }
 
+// sealedBody returns the body or the head of its record, or nil if the message is not encrypted.
+func (e Entry) sealedBody() *v1.SealedBody {
+	switch {
+	case e.Item.record != nil:
+		return e.Item.record.head
+	case e.early != nil && e.early.sealed != nil:
+		return e.early.sealed
+	}
+	return parseSealed(e.Message.Body)
+}
+
 // Opened is the content of a message, or the reason why it cannot be read.
 type Opened struct {
 	// Sender is the original sender of a message that was restored from a backup, and otherwise empty.
-	Sender     string
-	Headers    []*v1.Header
-	Body       []byte
+	Sender string
+	// Envelope has only the headers that the node has delivered if the message is unreadable.
+	Envelope
+	Seed       Seed
 	Unreadable *fault.Error
 }
 
@@ -99,7 +111,7 @@ type Reader struct {
 	hasDropped bool
 
 	// heads holds the latest heads of runs, with the newest last.
-	heads   []*decrypted
+	heads   []*head
 	runs    runs
 	firings firings
 	ahead   lookahead
@@ -137,16 +149,6 @@ type session struct {
 	// certifiedAs is the name that the access log has for a guest's key, as of lookedUpAt.
 	certifiedAs string
 	lookedUpAt  time.Time
-}
-
-// decrypted is a Megolm message whose signature was verified.
-type decrypted struct {
-	// inbound has verified the ciphertext. Both are set only for a head that the reader keeps.
-	inbound    *olm.Inbound
-	ciphertext []byte
-	sum        hash
-	index      uint32
-	content    *v1.SealedContent
 }
 
 // NewReader returns a reader that has seen no message yet.
@@ -243,7 +245,7 @@ func (r *Reader) Note(ctx context.Context, id string, sequence uint64, entry *v1
 // Open verifies and decrypts a message. An error concerns the room or the connection, and not only this message.
 func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 	// A worker sees no roster events, so a body that looks encrypted is its only sign that the policy has changed.
-	if room := r.rooms[e.Room]; room != nil && room.protection == Plaintext && parseSealed(e.Message.Body) != nil {
+	if room := r.rooms[e.Room]; room != nil && room.protection == Plaintext && e.sealedBody() != nil {
 		delete(r.rooms, e.Room)
 	}
 	room, err := r.room(ctx, e.Room, e.Subject)
@@ -257,19 +259,20 @@ func (r *Reader) Open(ctx context.Context, e Entry) (Opened, error) {
 	}
 
 	e.early = r.precheckOf(e, room.protection)
-	opened := Opened{Headers: e.Message.Headers}
+	opened := Opened{Envelope: Envelope{Headers: e.Message.Headers}}
 	var refusal Refusal
 	switch {
 	case room.subject != e.Subject:
 		refusal = Misbound
 	case room.protection == Plaintext:
+		opened.ID = e.Message.Id
 		opened.Body = e.Message.Body
 	case isFiring(e):
 		refusal, err = r.openFiring(ctx, room, e, &opened)
 	case room.protection == Signed:
 		refusal, err = r.verifySigned(ctx, room, e)
 		if refusal == "" && err == nil {
-			opened = Opened{Headers: opened.Headers[:len(opened.Headers)-1], Body: e.Message.Body}
+			opened.Envelope = Envelope{Headers: opened.Headers[:len(opened.Headers)-1], Body: e.Message.Body}
 		}
 	default:
 		refusal, err = r.unseal(ctx, room, e, &opened)
@@ -313,7 +316,7 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 			room.readFrom = math.MaxUint64
 		}
 	}()
-	sealed := e.early.sealedBody(e)
+	sealed := e.sealedBody()
 	if sealed == nil {
 		return NotEncrypted, nil
 	}
@@ -321,17 +324,17 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 		room.pass(e.Sequence)
 	}
 
-	name := string(sealed.SessionId) + string(e.Message.DeviceId)
+	// A true name fits, so that looking it up needs no allocation.
+	name := append(append(make([]byte, 0, 48), sealed.SessionId...), e.Message.DeviceId...)
 	isGuest := false
-	var body []byte
 	open := func(current *roster) (refusal Refusal) {
-		s := r.sessions[name]
+		s := r.sessions[string(name)]
 		if s == nil {
 			return KeyPending
 		}
 		if refusal = s.checkSender(current, e, sealed); refusal == "" {
 			isGuest = current.standingAfter(e.Message.User, current.heightAt(e.place())).role == noRole
-			body, refusal = r.decrypt(s, room, e, sealed)
+			refusal = r.decrypt(s, room, e, sealed, opened)
 		}
 		return refusal
 	}
@@ -346,7 +349,7 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 				"message with unibusctl, upgrade such a sender, and have the message published again"
 		}
 	} else if refusal == KeyPending {
-		if refusal, err = r.loadSession(ctx, name, room, e, sealed); refusal == "" && err == nil {
+		if refusal, err = r.loadSession(ctx, string(name), room, e, sealed); refusal == "" && err == nil {
 			refusal, err = r.withRoster(ctx, room, e, open)
 		}
 	}
@@ -355,9 +358,8 @@ func (r *Reader) unseal(ctx context.Context, room *readRoom, e Entry, opened *Op
 	}
 
 	if isGuest {
-		err = r.markGuest(ctx, e.Message.User, r.sessions[name], opened)
+		err = r.markGuest(ctx, e.Message.User, r.sessions[string(name)], opened)
 	}
-	opened.Body = body
 	r.forgetOldest()
 	return "", err
 }
@@ -422,10 +424,10 @@ func (s *session) checkSender(r *roster, e Entry, sealed *v1.SealedBody) Refusal
 }
 
 // openMegolm decrypts a Megolm message, unless it is a head that a recent message of the session has carried.
-func (r *Reader) openMegolm(s *session, ciphertext []byte, known olm.Verified) (*decrypted, Refusal) {
-	for _, head := range slices.Backward(r.heads) {
-		if head.inbound == s.Inbound && bytes.Equal(head.ciphertext, ciphertext) {
-			return head, ""
+func (r *Reader) openMegolm(s *session, ciphertext []byte, known olm.Verified) (*head, Refusal) {
+	for _, h := range slices.Backward(r.heads) {
+		if h.inbound == s.Inbound && bytes.Equal(h.ciphertext, ciphertext) {
+			return h, ""
 		}
 	}
 	plaintext, index, err := s.Decrypt(ciphertext, known)
@@ -434,28 +436,29 @@ func (r *Reader) openMegolm(s *session, ciphertext []byte, known olm.Verified) (
 	} else if err != nil {
 		return nil, Forged
 	}
-	opened := &decrypted{sum: signed.Sum(ciphertext), index: index, content: &v1.SealedContent{}}
-	if proto.Unmarshal(plaintext, opened.content) != nil {
+	h := &head{inbound: s.Inbound, sum: signed.Sum(ciphertext), index: index, content: &v1.SealedContent{}}
+	if proto.Unmarshal(plaintext, h.content) != nil {
 		return nil, Misbound
 	}
-	if opened.content.Run != nil && len(ciphertext) <= headBytesMax {
-		opened.inbound = s.Inbound
-		opened.ciphertext = bytes.Clone(ciphertext)
-		r.heads = append(r.heads[max(0, len(r.heads)+1-headsMax):], opened)
+	if h.run().GetCount() > 1 && len(ciphertext) <= headBytesMax {
+		h.ciphertext = bytes.Clone(ciphertext)
+		r.heads = append(r.heads[max(0, len(r.heads)+1-headsMax):], h)
 	}
-	return opened, ""
+	return h, ""
 }
 
-func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody) ([]byte, Refusal) {
-	opened, refusal := r.openMegolm(s, sealed.Ciphertext, e.early.verifiedMegolm())
+// decrypt fills opened in, unless it refuses the message.
+func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedBody, opened *Opened) Refusal {
+	h, refusal := r.openMegolm(s, sealed.Ciphertext, e.early.verifiedMegolm())
 	if refusal != "" {
-		return nil, refusal
+		return refusal
 	}
-	if sealed.Run.GetPosition() == 0 {
+	slot := Slot{h.index, e.position(sealed)}
+	if slot.position == 0 {
 		r.ahead.signatures++
 	}
-	content := opened.content
-	body, isBound := bodyOf(content, sealed, e.Message.Headers, &s.pairs)
+	content := h.content
+	envelope, seed, isBound := h.open(e, sealed, &s.pairs)
 	isBound = isBound && string(content.RoomId) == e.Room && content.User == e.Message.User &&
 		bytes.Equal(content.DeviceId, e.Message.DeviceId) && content.Epoch == sealed.Epoch
 
@@ -464,48 +467,22 @@ func (r *Reader) decrypt(s *session, room *readRoom, e Entry, sealed *v1.SealedB
 	readAt, _ := s.seen.placeOf(Slot{content.StoredIndex, content.StoredPosition})
 	switch {
 	case !isBound:
-		return nil, Misbound
+		return Misbound
 	case stated > 0 && (stated >= e.place() || wasRead && readAt != stated):
-		return nil, Forked
+		return Forked
 	case e.IsEphemeral && max(nowMs(), content.SealedMs)-min(nowMs(), content.SealedMs) > skewMs:
-		return nil, Stale
+		return Stale
 	}
 
 	// This comes last, or a false message could block the true one.
 	before := s.seen.count
-	slot := Slot{opened.index, sealed.Run.GetPosition()}
-	if refusal := s.seen.admit(slot, [16]byte(opened.sum[:]), e); refusal != "" {
-		return nil, refusal
+	if refusal := s.seen.admit(slot, [16]byte(h.sum[:]), e); refusal != "" {
+		return refusal
 	}
 	r.seen += s.seen.count - before
-	return body, ""
-}
-
-// bodyOf returns the body of a message, if the signed content vouches for that body and for the headers.
-func bodyOf(
-	content *v1.SealedContent, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache,
-) (body []byte, isBound bool) {
-	if content.Run != nil || sealed.Run != nil {
-		ownBytes := len(content.HeadersHash) + len(content.Body) + len(content.AttachedKey) + len(content.AttachedHash)
-		if content.Run == nil || sealed.Run == nil || ownBytes > 0 {
-			return nil, false
-		}
-		return openRunMessage(content.Run, sealed, headers, pairs)
-	}
-
-	if signed.HashOf(content.HeadersHash) != hashHeaders(headers) {
-		return nil, false
-	}
-	if len(content.AttachedKey) == 0 && len(sealed.Attached) == 0 {
-		return content.Body, true
-	}
-	// Every member has the key of an attached body, so only its hash proves the sender.
-	cipher, err := chacha20poly1305.New(content.AttachedKey)
-	if err != nil || signed.Sum(sealed.Attached) != signed.HashOf(content.AttachedHash) {
-		return nil, false
-	}
-	body, err = cipher.Open(nil, zeroNonce[:], sealed.Attached, nil)
-	return body, err == nil
+	opened.Envelope = envelope
+	opened.Seed = seed
+	return ""
 }
 
 // loadSession takes the key of a message's session from its ticket.

@@ -12,8 +12,7 @@ func TestOnlyAnAdminsAcceptedCopyRestoresASender(t *testing.T) {
 	headers := []*v1.Header{{Name: restoredUserHeader, Value: "carol"}}
 	claim := func(keys *Keys, sequence uint64, isAccepted bool) Opened {
 		writer := w.writer(keys)
-		e := shown(writer, sequence, must(writer.Seal(Draft{Headers: headers, Body: []byte("order")}))[0].Body)
-		e.Message.Headers = headers
+		e := singles(writer, sequence, must(writer.Seal([]Envelope{{Headers: headers, Body: []byte("order")}}, w.namer(keys))))[0]
 		e.Message.Original = &v1.Original{Sequence: 1, RestoresSender: isAccepted}
 		return must(reader.Open(w.Context(), e))
 	}

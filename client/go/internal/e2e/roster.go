@@ -42,6 +42,11 @@ type standing struct {
 	invitation signed.KeyID
 }
 
+// mayPublishWith reports whether a user key is that of a member who may publish.
+func (s standing) mayPublishWith(fingerprint hash) bool {
+	return s.role >= memberRole && s.fingerprint == fingerprint
+}
+
 // event is the state of a room after one roster event.
 type event struct {
 	hash     hash
@@ -69,6 +74,8 @@ type roster struct {
 	keyrings  bool
 	isQueue   bool
 	isClosed  bool
+	// hidesIDs is true if the room was created never to take a readable id.
+	hidesIDs bool
 	// latestMs is the latest time that an event has stated. No later event can have been signed before it.
 	latestMs uint64
 	// anchor is the newest event that does anything other than add a member.
@@ -118,6 +125,11 @@ func (r *roster) clone() *roster {
 func (r *roster) head() event { return r.events[len(r.events)-1] }
 
 func (r *roster) epoch() uint64 { return r.head().epoch + uint64(len(r.bumps)) }
+
+// isAsRecentAs reports whether another roster of the room, which may be nil, has the same events, epoch and history.
+func (r *roster) isAsRecentAs(other *roster) bool {
+	return other != nil && other.head() == r.head() && other.epoch() == r.epoch() && other.history == r.history
+}
 
 func (r *roster) nextBump() uint64 {
 	if len(r.bumps) == 0 {
@@ -419,6 +431,7 @@ func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
 	case v1.RosterOp_ROSTER_OP_CREATE:
 		r.subject = e.Subject
 		r.createdMs = e.CreatedMs
+		r.hidesIDs = e.HidesIds
 		r.creator = signed.HashOf(e.SubjectKeyFingerprint)
 	case v1.RosterOp_ROSTER_OP_POLICY, v1.RosterOp_ROSTER_OP_REMOVE, v1.RosterOp_ROSTER_OP_LEAVE:
 		next.epoch++

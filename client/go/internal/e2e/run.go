@@ -1,12 +1,12 @@
 package e2e
 
-// A run is several messages under one Megolm message, its head. See "Runs" in docs/internals/encryption.md.
+// A run is up to 64 messages under one Megolm message, its head. See "Runs" in docs/internals/encryption.md.
 
 import (
 	"bytes"
+	"crypto/cipher"
 	"crypto/sha256"
 	"encoding/binary"
-	"slices"
 
 	"golang.org/x/crypto/chacha20poly1305"
 
@@ -15,12 +15,14 @@ import (
 )
 
 const (
-	runMessagesMin = 2
-	runMessagesMax = 32
-	// The path in a run of runMessagesMax messages has this many hashes.
-	pathStepsMax = 5
-	saltBytes    = 16
-	// The padding hides the length of a body as the block cipher of Megolm does.
+	// RunMessagesMax is the maximum number of messages in a run.
+	RunMessagesMax = 64
+	// A run of bare bodies, which is an earlier format, has a length within these bounds.
+	bareRunMessagesMin = 2
+	bareRunMessagesMax = 32
+
+	saltBytes = 16
+	// The padding hides the length of a message as the block cipher of Megolm does.
 	paddingBlock = 16
 	paddingMark  = 0x80
 	// The first byte of the hashed data keeps a leaf from passing for a pair of hashes.
@@ -28,78 +30,52 @@ const (
 	pairPrefix = 0x01
 )
 
-// sealRun encrypts messages under a key that is used only once. It takes a salt for each message from salts, and
-// returns the run for the head and a body for each message, of which only Attached and Run are set. The attached bytes
-// and the paths lie in buffer.
-func sealRun(key, salts []byte, drafts []Draft, buffer *[]byte) (*v1.Run, []*v1.SealedBody) {
-	cipher := must(chacha20poly1305.New(key))
-	const pathBytesMax = pathStepsMax * sha256.Size
-	total := 0
-	for _, draft := range drafts {
-		total += pathBytesMax + paddedLength(draft.Body) + cipher.Overhead()
-	}
-	*buffer = slices.Grow((*buffer)[:0], total)
-	free := (*buffer)[:total]
-	reserve := func(size int) []byte {
-		reserved := free[:0:size]
-		free = free[size:]
-		return reserved
-	}
-
-	bodies := make([]*v1.SealedBody, len(drafts))
-	level := make([]hash, len(drafts))
-	for i, draft := range drafts {
-		place := &v1.RunPlace{Position: uint32(i), Salt: salts[i*saltBytes:][:saltBytes]}
-		place.Path = reserve(pathBytesMax)
-		size := paddedLength(draft.Body)
-		padded := reserve(size + cipher.Overhead())[:size]
-		clear(padded[copy(padded, draft.Body):])
-		padded[len(draft.Body)] = paddingMark
-		bodies[i] = &v1.SealedBody{Attached: cipher.Seal(padded[:0], runNonce(place), padded, nil), Run: place}
-		level[i] = hashLeaf(bodies[i], draft.Headers)
-	}
-
-	for height := 0; len(level) > 1; height++ {
-		for i, body := range bodies {
-			if partner := (i >> height) ^ 1; partner < len(level) {
-				body.Run.Path = append(body.Run.Path, level[partner][:]...)
-			}
-		}
-		for i := 0; i < len(level); i += 2 {
-			if i+1 < len(level) {
-				level[i/2] = hashPair(level[i][:], level[i+1][:])
-			} else {
-				level[i/2] = level[i]
-			}
-		}
-		level = level[:(len(level)+1)/2]
-	}
-	return &v1.Run{Key: key, Root: level[0][:], Count: uint32(len(drafts))}, bodies
+// runCipher encrypts and decrypts the messages of one run. It is not safe for concurrent use.
+type runCipher struct {
+	aead  cipher.AEAD
+	nonce [chacha20poly1305.NonceSize]byte
 }
 
-// openRunMessage decrypts a message of a run. Every member has the run's key, so only the path proves the sender.
-func openRunMessage(
-	run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache,
-) (body []byte, isBound bool) {
-	cipher, err := chacha20poly1305.New(run.Key)
-	if err != nil || !leadsToRoot(run, sealed, headers, pairs) {
-		return nil, false
+// newRunCipher returns nil for a key of the wrong length.
+func newRunCipher(key []byte) *runCipher {
+	aead, err := chacha20poly1305.New(key)
+	if err != nil {
+		return nil
 	}
-	padded, err := cipher.Open(nil, runNonce(sealed.Run), sealed.Attached, nil)
+	return &runCipher{aead: aead}
+}
+
+func (c *runCipher) nonceAt(position uint32) []byte {
+	return binary.BigEndian.AppendUint32(c.nonce[:8], position)
+}
+
+// open returns the plaintext without its padding.
+func (c *runCipher) open(position uint32, ciphertext []byte) (plaintext []byte, isValid bool) {
+	padded, err := c.aead.Open(nil, c.nonceAt(position), ciphertext, nil)
 	if err != nil {
 		return nil, false
 	}
-	body, hasMark := bytes.CutSuffix(bytes.TrimRight(padded, "\x00"), []byte{paddingMark})
-	if !hasMark || len(padded) != paddedLength(body) {
-		return nil, false
-	}
-	return body, true
+	return unpad(padded)
 }
 
-func paddedLength(body []byte) int { return (len(body)/paddingBlock + 1) * paddingBlock }
+func paddedSize(size int) int { return (size/paddingBlock + 1) * paddingBlock }
+
+// pad appends the padding for a plaintext of a size.
+func pad(buffer []byte, size int) []byte {
+	padding := [paddingBlock]byte{paddingMark}
+	return append(buffer, padding[:paddedSize(size)-size]...)
+}
+
+func unpad(padded []byte) (plaintext []byte, isValid bool) {
+	plaintext, hasMark := bytes.CutSuffix(bytes.TrimRight(padded, "\x00"), []byte{paddingMark})
+	if !hasMark || len(padded) != paddedSize(len(plaintext)) {
+		return nil, false
+	}
+	return plaintext, true
+}
 
 // pairCache holds the pair that was hashed last at each step of a path. Neighbours share most of their pairs, so a run
-// that is read in order needs one hash per message instead of five. An entry is used only for the same 64 bytes, so no
+// that is read in order needs one hash per message instead of six. An entry is used only for the same 64 bytes, so no
 // earlier message, true or false, can change a result.
 type pairCache []hashedPair
 
@@ -116,14 +92,14 @@ func (c *pairCache) sum(step int, left, right hash) hash {
 	return known.sum
 }
 
+// leadsToRoot reports whether the path of a single message proves that it belongs to a run.
 func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache) bool {
 	place := sealed.Run
-	if run.Count < runMessagesMin || run.Count > runMessagesMax || place.Position >= run.Count ||
-		len(place.Salt) != saltBytes {
+	if place == nil || place.Position >= run.Count || len(place.Salt) != saltBytes {
 		return false
 	}
 
-	sum := hashLeaf(sealed, headers)
+	sum := hashLeaf(place.Position, place.Salt, hashHeaders(headers), sealed.Attached)
 	path := place.Path
 	step := 0
 	for at, width := place.Position, run.Count; width > 1; at, width = at/2, (width+1)/2 {
@@ -144,20 +120,30 @@ func leadsToRoot(run *v1.Run, sealed *v1.SealedBody, headers []*v1.Header, pairs
 	return len(path) == 0 && bytes.Equal(sum[:], run.Root)
 }
 
-func runNonce(place *v1.RunPlace) []byte {
-	return binary.BigEndian.AppendUint32(make([]byte, 8, chacha20poly1305.NonceSize), place.Position)
+// hashTree returns the root over at least one leaf, and overwrites the leaves.
+func hashTree(level []hash) hash {
+	for len(level) > 1 {
+		for i := 0; i < len(level); i += 2 {
+			if i+1 < len(level) {
+				level[i/2] = hashPair(level[i][:], level[i+1][:])
+			} else {
+				level[i/2] = level[i]
+			}
+		}
+		level = level[:(len(level)+1)/2]
+	}
+	return level[0]
 }
 
-func hashLeaf(sealed *v1.SealedBody, headers []*v1.Header) (leaf hash) {
-	headersHash := hashHeaders(headers)
+func hashLeaf(position uint32, salt []byte, headersHash hash, ciphertext []byte) (leaf hash) {
 	start := [5]byte{leafPrefix}
-	binary.BigEndian.PutUint32(start[1:], sealed.Run.Position)
+	binary.BigEndian.PutUint32(start[1:], position)
 
 	sum := sha256.New()
 	sum.Write(start[:])
-	sum.Write(sealed.Run.Salt)
+	sum.Write(salt)
 	sum.Write(headersHash[:])
-	sum.Write(sealed.Attached)
+	sum.Write(ciphertext)
 	sum.Sum(leaf[:0])
 	return leaf
 }

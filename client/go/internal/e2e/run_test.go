@@ -2,11 +2,9 @@ package e2e
 
 import (
 	"bytes"
-	"encoding/hex"
-	"encoding/json"
-	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"golang.org/x/crypto/chacha20poly1305"
@@ -16,61 +14,76 @@ import (
 	v1 "unibus/v1"
 )
 
-func TestRunsMatchTheSharedVectors(t *testing.T) {
-	var vectors []struct {
-		Key, Root string
-		Messages  []struct {
-			Headers                      [][2]string
-			Body, Salt, Ciphertext, Path string
-		}
-	}
-	text := must(os.ReadFile("../../../../proto/tests/runs.json"))
-	if err := json.Unmarshal(text, &vectors); err != nil || len(vectors) == 0 {
-		t.Fatalf("found no vectors: %v", err)
-	}
-	binary := func(text string) []byte { return must(hex.DecodeString(text)) }
-
-	for _, v := range vectors {
-		run := &v1.Run{Key: binary(v.Key), Root: binary(v.Root), Count: uint32(len(v.Messages))}
-		var drafts []Draft
-		var salts []byte
-		var bodies []*v1.SealedBody
-		for i, m := range v.Messages {
-			draft := Draft{Body: []byte(m.Body)}
-			for _, header := range m.Headers {
-				draft.Headers = append(draft.Headers, &v1.Header{Name: header[0], Value: header[1]})
-			}
-			place := &v1.RunPlace{Position: uint32(i), Salt: binary(m.Salt), Path: binary(m.Path)}
-			sealed := &v1.SealedBody{Attached: binary(m.Ciphertext), Run: place}
-			body, isBound := openRunMessage(run, sealed, draft.Headers, &pairCache{})
-			if !isBound || string(body) != m.Body {
-				t.Errorf("message %d of %d: found %q and %v, expected %q", i, run.Count, body, isBound, m.Body)
-			}
-			drafts = append(drafts, draft)
-			salts = append(salts, place.Salt...)
-			bodies = append(bodies, sealed)
-		}
-
-		// The buffer has been used before.
-		foundRun, found := sealRun(run.Key, salts, drafts, new(bytes.Repeat([]byte{0xff}, 1<<16)))
-		isEqual := func(a, b *v1.SealedBody) bool { return proto.Equal(a, b) }
-		if !proto.Equal(foundRun, run) || !slices.EqualFunc(found, bodies, isEqual) {
-			t.Errorf("found %v with %v, expected %v with %v", foundRun, found, run, bodies)
-		}
-	}
-}
-
-func numbered(count int) (drafts []Draft) {
+func numbered(count int) (envelopes []Envelope) {
 	for i := range count {
-		drafts = append(drafts, Draft{Body: []byte(strconv.Itoa(i))})
+		envelopes = append(envelopes, Envelope{Body: []byte(strconv.Itoa(i))})
 	}
-	return drafts
+	return envelopes
 }
 
-// sealMany returns the messages "0", "1" and so on at consecutive sequences, or as ephemeral ones if first is 0.
+// split returns the single messages of a record, as a node makes them.
+func split(record *v1.SealedRun) (bodies []*v1.SealedBody) {
+	var level []hash
+	for i, item := range record.Items {
+		body := &v1.SealedBody{Attached: item.Ciphertext, Run: &v1.RunPlace{Position: uint32(i), Salt: item.Salt}}
+		proto.Merge(body, record.Head)
+		bodies = append(bodies, body)
+		level = append(level, hashLeaf(uint32(i), item.Salt, hashHeaders(item.Headers), item.Ciphertext))
+	}
+	for height := 0; len(level) > 1; height++ {
+		for i, body := range bodies {
+			if partner := (i >> height) ^ 1; partner < len(level) {
+				body.Run.Path = append(body.Run.Path, level[partner][:]...)
+			}
+		}
+		var above []hash
+		for pair := range slices.Chunk(level, 2) {
+			above = append(above, hashTree(pair))
+		}
+		level = above
+	}
+	return bodies
+}
+
+func decodeRecord(encoded []byte) *v1.SealedRun {
+	record := &v1.SealedRun{}
+	return must(record, proto.Unmarshal(encoded, record))
+}
+
+// sealUnder encrypts envelopes under a given key, in a buffer that has been used before. The record has no head.
+func sealUnder(key, salts []byte, envelopes []Envelope, namer *Namer) (*v1.Run, *v1.SealedRun) {
+	buffer := recordBuffer{bytes: bytes.Repeat([]byte{0xff}, 1<<16)}
+	run := buffer.sealItems(key, salts, envelopes, namer)
+	return run, decodeRecord(buffer.withHead(nil))
+}
+
+// openSingle opens a single message under a head.
+func openSingle(content *v1.SealedContent, sealed *v1.SealedBody, headers []*v1.Header, pairs *pairCache) (Envelope, bool) {
+	envelope, _, isBound := (&head{content: content}).open(Entry{Message: &v1.StoredMessage{Headers: headers}}, sealed, pairs)
+	return envelope, isBound
+}
+
+// singles returns the messages of a run from a sequence on, or as ephemeral ones if first is 0.
+func singles(writer *Writer, first uint64, run *SealedRun) (entries []Entry) {
+	if run.Count == 1 {
+		e := shown(writer, first, run.Body)
+		e.Message.Headers = run.Headers
+		return []Entry{e}
+	}
+	record := decodeRecord(run.Body)
+	for i, body := range split(record) {
+		e := shown(writer, first+min(first, 1)*uint64(i), signed.Encode(body))
+		e.Message.Headers = record.Items[i].Headers
+		entries = append(entries, e)
+	}
+	return entries
+}
+
+// sealMany returns the single messages "0", "1" and so on, with sequences as in singles.
 func sealMany(writer *Writer, first uint64, count int) (entries []Entry) {
-	for i, sealed := range must(writer.Seal(numbered(count)...)) {
-		entries = append(entries, shown(writer, first+min(first, 1)*uint64(i), sealed.Body))
+	for envelopes := numbered(count); len(entries) < count; {
+		run := must(writer.Seal(envelopes[len(entries):], nil))
+		entries = append(entries, singles(writer, first+min(first, 1)*uint64(len(entries)), run)...)
 	}
 	return entries
 }
@@ -78,10 +91,10 @@ func sealMany(writer *Writer, first uint64, count int) (entries []Entry) {
 func TestMixedRunsHaveEachHeadOpenedOnce(t *testing.T) {
 	w := newWorld(t, stored())
 	const runs = 4
-	entries := sealMany(w.writer(w.bob), 11, runs*runMessagesMax)
+	entries := sealMany(w.writer(w.bob), 11, runs*RunMessagesMax)
 	reader := w.alice.NewReader()
-	for position := range runMessagesMax {
-		for at := position; at < len(entries); at += runMessagesMax {
+	for position := range RunMessagesMax {
+		for at := position; at < len(entries); at += RunMessagesMax {
 			w.reads(reader, entries[at], strconv.Itoa(at))
 		}
 	}
@@ -131,16 +144,17 @@ func TestRunsOfEveryLengthAreReadAndCountedByMessages(t *testing.T) {
 	reader := w.alice.NewReader()
 	writer := w.writer(w.bob)
 	total := 0
-	for count := 1; count <= runMessagesMax+2; count++ {
+	for count := 1; count <= RunMessagesMax+2; count++ {
 		for i, e := range sealMany(writer, uint64(11+total), count) {
 			total++
 			w.reads(reader, e, strconv.Itoa(i))
 			sealed := sealedOf(e)
-			isAlone := count == 1 || count == runMessagesMax+1 && i == runMessagesMax
-			if (sealed.Run == nil) != isAlone || int(sealed.Run.GetPosition()) != i%runMessagesMax {
+			if sealed.Run == nil || int(sealed.Run.Position) != i%RunMessagesMax || !sealed.HasEnvelope {
 				t.Errorf("message %d of %d: found the place %v", i, count, sealed.Run)
 			}
-			if (len(sealed.Ticket) > 0) != (total <= ticketCarriers) || sealed.KeepsTicket != (total == ticketCarriers) {
+			before := total - 1 - int(sealed.Run.GetPosition())
+			carries := before < ticketCarriers
+			if (len(sealed.Ticket) > 0) != carries || sealed.KeepsTicket != (carries && before+count >= ticketCarriers) {
 				t.Errorf("message %d: found a ticket of %d bytes, kept: %v", total, len(sealed.Ticket), sealed.KeepsTicket)
 			}
 		}
@@ -149,12 +163,19 @@ func TestRunsOfEveryLengthAreReadAndCountedByMessages(t *testing.T) {
 		t.Errorf("the reader remembers %d messages, expected %d", reader.seen, total)
 	}
 
-	must(writer.Seal(numbered(sessionMessagesMax - total - 1)...))
+	sealMany(writer, 0, sessionMessagesMax-total-1)
 	wasCurrent := writer.IsCurrent()
 	seal(writer, 0, "last")
 	if !wasCurrent || writer.IsCurrent() {
 		t.Errorf("found current %v before and %v after the session's last message", wasCurrent, writer.IsCurrent())
 	}
+
+	writer.NoteStored(Slot{index: 1}, 12)
+	usedUp := writer.session
+	if renewed := must(writer.Renew(t.Context())); !renewed.IsCurrent() || renewed.session == usedUp {
+		t.Error("found no current session after the renewal")
+	}
+	w.reads(reader, seal(writer, uint64(11+total), "next"), "next")
 }
 
 func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
@@ -162,23 +183,23 @@ func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
 	writer := w.writer(w.bob)
 	run := sealMany(writer, 11, 5)
 	other := sealMany(writer, 16, 5)
-	alone := seal(writer, 21, "alone")
+	alone := sealAlone(writer, 21, nil, "alone")
 
 	// A member learns the run's key by reading any of its messages.
 	member := w.alice.NewReader()
 	w.reads(member, run[0], "0")
-	key := member.heads[0].content.Run.Key
-	drafts := numbered(5)
-	drafts[1].Body = []byte("forged")
+	key := member.heads[0].content.Envelopes.Key
+	envelopes := numbered(5)
+	envelopes[1].Body = []byte("forged")
 	var salts []byte
 	for _, e := range run {
 		salts = append(salts, sealedOf(e).Run.Salt...)
 	}
-	_, forged := sealRun(key, salts, drafts, new([]byte))
+	_, forged := sealUnder(key, salts, envelopes, nil)
 
 	lies := map[string]Entry{}
 	for name, change := range map[string]func(*v1.SealedBody){
-		"a member's body":  func(b *v1.SealedBody) { b.Attached = forged[1].Attached },
+		"a member's body":  func(b *v1.SealedBody) { b.Attached = forged.Items[1].Ciphertext },
 		"an altered body":  func(b *v1.SealedBody) { b.Attached[0] ^= 1 },
 		"no body":          func(b *v1.SealedBody) { b.Attached = nil },
 		"a sibling's body": func(b *v1.SealedBody) { b.Attached = sealedOf(run[0]).Attached },
@@ -223,12 +244,12 @@ func TestNeitherANodeNorAMemberChangesAMessageOfARun(t *testing.T) {
 
 func TestCachedHashesNeitherExcuseAWrongPathNorBlockARightOne(t *testing.T) {
 	var pairs pairCache
-	for _, count := range []int{2, 5, 13, runMessagesMax} {
-		run, bodies := sealRun(signed.Random(chacha20poly1305.KeySize), signed.Random(count*saltBytes), numbered(count), new([]byte))
-		for i, sealed := range bodies {
+	for _, count := range []int{2, 5, 13, RunMessagesMax} {
+		run, record := sealUnder(signed.Random(chacha20poly1305.KeySize), signed.Random(count*saltBytes), numbered(count), nil)
+		for i, sealed := range split(record) {
 			opens := func() bool {
-				body, isBound := openRunMessage(run, sealed, nil, &pairs)
-				return isBound && string(body) == strconv.Itoa(i)
+				envelope, isBound := openSingle(&v1.SealedContent{Envelopes: run}, sealed, nil, &pairs)
+				return isBound && string(envelope.Body) == strconv.Itoa(i)
 			}
 			for at := 0; at < len(sealed.Run.Path); at += len(hash{}) {
 				found := []bool{opens()}
@@ -244,34 +265,119 @@ func TestCachedHashesNeitherExcuseAWrongPathNorBlockARightOne(t *testing.T) {
 	}
 }
 
-func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
+// runOf encrypts any plaintexts as they are. The record has no head.
+func runOf(plaintexts ...string) (*v1.Run, *v1.SealedRun) {
 	key := signed.Random(chacha20poly1305.KeySize)
-	for _, count := range []int{1, runMessagesMax + 1} {
-		run, bodies := sealRun(key, signed.Random(count*saltBytes), numbered(count), new([]byte))
-		if _, isBound := openRunMessage(run, bodies[0], nil, &pairCache{}); isBound {
-			t.Errorf("a run of %d messages was opened", count)
+	cipher := newRunCipher(key)
+	record := &v1.SealedRun{}
+	var leaves []hash
+	for i, plaintext := range plaintexts {
+		item := &v1.RunItem{Salt: signed.Random(saltBytes)}
+		item.Ciphertext = cipher.aead.Seal(nil, cipher.nonceAt(uint32(i)), []byte(plaintext), nil)
+		record.Items = append(record.Items, item)
+		leaves = append(leaves, hashLeaf(uint32(i), item.Salt, noHeadersHash, item.Ciphertext))
+	}
+	root := hashTree(leaves)
+	return &v1.Run{Key: key, Root: root[:], Count: uint32(len(plaintexts))}, record
+}
+
+func padded(text string) string { return string(pad([]byte(text), len(text))) }
+
+func TestASenderCannotBreakTheFormOfARun(t *testing.T) {
+	opens := func(content *v1.SealedContent, record *v1.SealedRun) bool {
+		_, isBound := openSingle(content, split(record)[0], nil, &pairCache{})
+		return isBound
+	}
+	for _, count := range []int{1, 2, bareRunMessagesMax, bareRunMessagesMax + 1, RunMessagesMax, RunMessagesMax + 1} {
+		run, record := runOf(slices.Repeat([]string{padded("")}, count)...)
+		if found := opens(&v1.SealedContent{Envelopes: run}, record); found != (count <= 64) {
+			t.Errorf("a run of %d envelopes: found %v", count, found)
+		}
+		if found := opens(&v1.SealedContent{Run: run}, record); found != (2 <= count && count <= 32) {
+			t.Errorf("a run of %d bare bodies: found %v", count, found)
 		}
 	}
 
-	run, bodies := sealRun(key, signed.Random(2*saltBytes), numbered(2), new([]byte))
-	for _, head := range []*v1.SealedContent{{HeadersHash: key}, {Body: key}, {AttachedKey: key}, {AttachedHash: key}} {
-		head.Run = run
-		if _, isBound := bodyOf(head, bodies[0], nil, &pairCache{}); isBound {
-			t.Errorf("the head %v was accepted", head)
+	run, record := runOf(padded(""), padded(""))
+	key := run.Key
+	for _, extra := range []*v1.SealedContent{{HeadersHash: key}, {Body: key}, {AttachedKey: key}, {AttachedHash: key}} {
+		for _, content := range []*v1.SealedContent{{Run: run}, {Envelopes: run}} {
+			if proto.Merge(content, extra); opens(content, record) {
+				t.Errorf("the head %v was accepted", content)
+			}
 		}
 	}
+	shortKey := &v1.Run{Key: key[1:], Root: run.Root, Count: run.Count}
+	if opens(&v1.SealedContent{Run: run, Envelopes: run}, record) || opens(&v1.SealedContent{Envelopes: shortKey}, record) {
+		t.Error("a head with two runs or with a short key was accepted")
+	}
 
-	first := bodies[0]
-	for padded, isValid := range map[string]bool{
+	for plaintext, isValid := range map[string]bool{
 		"only 15 bytes..\x80": true, "exactly 16 bytes": false, "": false, "too short\x80\x00": false,
 	} {
-		first.Attached = must(chacha20poly1305.New(key)).Seal(nil, runNonce(first.Run), []byte(padded), nil)
-		leaf := hashLeaf(first, nil)
-		root := hashPair(leaf[:], first.Run.Path)
-		run.Root = root[:]
-		if _, isBound := openRunMessage(run, first, nil, &pairCache{}); isBound != isValid {
-			t.Errorf("padded body %q: found %v, expected %v", padded, isBound, isValid)
+		if run, record := runOf(plaintext, ""); opens(&v1.SealedContent{Run: run}, record) != isValid {
+			t.Errorf("padded body %q: expected %v", plaintext, isValid)
 		}
+	}
+	for envelope, isValid := range map[string]bool{
+		"\x1a\x01b": true, "\x1a\x01b\x20\x01": true, "\x1a\x02b": false, "\x12\x01\xff": false, "\x18\x01": false,
+		"\x0a\x03\x0a\x01\xff": false,
+	} {
+		if run, record := runOf(padded(envelope)); opens(&v1.SealedContent{Envelopes: run}, record) != isValid {
+			t.Errorf("envelope %q: expected %v", envelope, isValid)
+		}
+	}
+}
+
+// sealAlone returns a message of the format without runs. A long body is attached.
+func sealAlone(writer *Writer, sequence uint64, headers []*v1.Header, text string) Entry {
+	content := writer.newContent()
+	headersHash := hashHeaders(headers)
+	content.HeadersHash = headersHash[:]
+	var attached []byte
+	if len(text) < 2<<10 {
+		content.Body = []byte(text)
+	} else {
+		content.AttachedKey = signed.Random(chacha20poly1305.KeySize)
+		attached = must(chacha20poly1305.New(content.AttachedKey)).Seal(nil, zeroNonce[:], []byte(text), nil)
+		attachedHash := signed.Sum(attached)
+		content.AttachedHash = attachedHash[:]
+	}
+
+	sealed := must(writer.sealHead(content, 1))
+	sealed.Attached = attached
+	e := shown(writer, sequence, signed.Encode(sealed))
+	e.Message.Headers = headers
+	return e
+}
+
+func TestEarlierFormatsAreReadBesideEnvelopes(t *testing.T) {
+	w := newWorld(t, stored())
+	reader := w.alice.NewReader()
+	writer := w.writer(w.bob)
+	long := strings.Repeat("long", 1<<10)
+	short := sealAlone(writer, 11, []*v1.Header{{Name: "kind", Value: "old"}}, "short")
+	attached := sealAlone(writer, 12, nil, long)
+	content := writer.newContent()
+	var record *v1.SealedRun
+	content.Run, record = runOf(padded("0"), padded("1"))
+	record.Head = must(writer.sealHead(content, 2))
+
+	w.reads(reader, withSealed(attached, func(b *v1.SealedBody) { b.Attached[0] ^= 1 }), "MISBOUND")
+	w.reads(reader, shown(writer, 11, short.Message.Body), "MISBOUND")
+	w.reads(reader, short, "short kind")
+	w.reads(reader, attached, long)
+	for i, body := range split(record) {
+		// Only the head says which format a message has.
+		body.HasEnvelope = true
+		w.reads(reader, shown(writer, uint64(13+i), signed.Encode(body)), strconv.Itoa(i))
+	}
+	w.reads(reader, seal(writer, 15, "new"), "new")
+
+	// A seed must not depend on the order of reading.
+	inOrder := must(w.alice.NewReader().Open(t.Context(), short)).Seed
+	if late := must(reader.Open(t.Context(), short)).Seed; late != inOrder || late == (Seed{}) {
+		t.Error("two readers have different seeds for one message")
 	}
 }
 
@@ -307,16 +413,17 @@ func TestACopiedSessionIsDetectedAcrossRuns(t *testing.T) {
 func TestAHiddenMessageOfARunIsNoticed(t *testing.T) {
 	w := newWorld(t, stored())
 	writer := w.writer(w.bob)
-	run := must(writer.Seal(numbered(3)...))
-	writer.NoteStored(run[2].Slot, 13)
+	sealed := must(writer.Seal(numbered(3), nil))
+	run := singles(writer, 11, sealed)
+	writer.NoteStored(sealed.Slot(2), 13)
 	later := sealMany(writer, 14, 2)[0]
 
 	for expected, third := range map[string]Entry{
-		"0":      shown(writer, 13, run[2].Body),
+		"0":      run[2],
 		"FORKED": seal(w.writer(w.alice), 13, "2"),
 	} {
 		reader := w.alice.NewReader()
-		for i, e := range []Entry{shown(writer, 11, run[0].Body), shown(writer, 12, run[1].Body), third} {
+		for i, e := range []Entry{run[0], run[1], third} {
 			w.reads(reader, e, strconv.Itoa(i))
 		}
 		w.reads(reader, later, expected)

@@ -5,7 +5,7 @@ import "slices"
 // Slot is the place of a message in its session.
 type Slot struct {
 	index uint32
-	// position is 0 for a message outside of a run.
+	// position is 0 for a message of the format without runs.
 	position uint32
 }
 

@@ -3,11 +3,8 @@ package e2e
 import (
 	"context"
 	"errors"
-	"slices"
-	"sync"
 
 	"golang.org/x/crypto/chacha20poly1305"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"unibus/internal/fault"
 	"unibus/internal/olm"
@@ -20,8 +17,6 @@ const (
 	sessionAgeMaxMs    = 24 * 60 * 60 * 1000
 	// The first messages of a session carry its ticket, so that a short-lived publisher leaves no ticket behind.
 	ticketCarriers = 32
-	// A body of this size is encrypted faster beside the Megolm message than inside it.
-	attachedBytesMin = 2 << 10
 )
 
 // Writer encrypts the messages of one publisher under a keyring. Its Megolm session exists only in memory. It is not
@@ -38,16 +33,29 @@ type Writer struct {
 	storedSequence uint64
 }
 
-// Draft is a message before its encryption.
-type Draft struct {
-	Headers []*v1.Header
+// SealedRun is an encrypted run.
+type SealedRun struct {
+	// Count is the number of messages.
+	Count int
+	// Body is the record. For a run of one it is a SealedBody instead, and Headers are those that nodes get with it.
 	Body    []byte
+	Headers []*v1.Header
+
+	index uint32
+	// buffer holds the record, and is nil for a run of one.
+	buffer *recordBuffer
 }
 
-// SealedMessage is an encrypted body with its place in the session.
-type SealedMessage struct {
-	Body []byte
-	Slot Slot
+// Slot returns the place of a message of the run in its session.
+func (r *SealedRun) Slot(position uint32) Slot { return Slot{r.index, position} }
+
+// Recycle lets another run use the memory of a record that will not be sent again.
+func (r *SealedRun) Recycle() {
+	if r.buffer != nil {
+		recordBuffers.Put(r.buffer)
+	}
+	r.buffer = nil
+	r.Body = nil
 }
 
 // NewWriter verifies the readers of a room, stores this device's keyring for them, and starts a session.
@@ -83,6 +91,8 @@ func (w *Writer) startSession() (err error) {
 		CreatedMs:  nowMs(),
 	}, w.keys.identity.Signer)}
 	w.ticket = w.ring.ticket(w.session.ID, key)
+	w.count = 0
+	w.NoteStored(Slot{}, 0)
 
 	w.untilMs = min(w.untilMs, nowMs()+sessionAgeMaxMs)
 	return nil
@@ -93,35 +103,45 @@ func (w *Writer) IsCurrent() bool {
 	return w.isCurrent() && w.count < sessionMessagesMax
 }
 
-// attachedBuffers holds the buffers for attached bodies, which are needed only until their message is encoded.
-var attachedBuffers = sync.Pool{New: func() any { return new([]byte) }}
-
-// Seal encrypts messages, as runs if there are enough of them. The caller must publish them in this order.
-func (w *Writer) Seal(drafts ...Draft) ([]SealedMessage, error) {
-	all := make([]SealedMessage, 0, len(drafts))
-	buffer := attachedBuffers.Get().(*[]byte)
-	defer attachedBuffers.Put(buffer)
-	for group := range slices.Chunk(drafts, runMessagesMax) {
-		content := w.newContent()
-		var bodies []*v1.SealedBody
-		if len(group) < runMessagesMin {
-			bodies = []*v1.SealedBody{sealAlone(content, group[0], buffer)}
-		} else {
-			key := signed.Random(chacha20poly1305.KeySize)
-			content.Run, bodies = sealRun(key, signed.Random(len(group)*saltBytes), group, buffer)
-		}
-
-		index := w.session.Index()
-		ciphertext, err := w.session.Encrypt(signed.Encode(content))
-		if err != nil {
-			return nil, err
-		}
-		for _, sealed := range bodies {
-			sealed.Ciphertext = ciphertext
-			all = append(all, SealedMessage{w.encodeNext(sealed), Slot{index, sealed.Run.GetPosition()}})
-		}
+// Renew returns a current writer. If only this one's session is used up, the next one begins under the same keyring,
+// without a call to the nodes. No message of the earlier session may be unanswered.
+func (w *Writer) Renew(ctx context.Context) (*Writer, error) {
+	if !w.isCurrent() {
+		return w.keys.NewWriter(ctx, w.audience.roster.room)
 	}
-	return all, nil
+	return w, w.startSession()
+}
+
+// Seal encrypts the first envelopes as one run, as many as fit and at least one. The caller must publish its runs in the
+// order of the calls. In a stored room, the namer may be nil only if no envelope has an id or a hidden header.
+func (w *Writer) Seal(envelopes []Envelope, namer *Namer) (*SealedRun, error) {
+	envelopes = envelopes[:min(len(envelopes), RunMessagesMax)]
+	random := signed.Random(chacha20poly1305.KeySize + len(envelopes)*saltBytes)
+	key := random[:chacha20poly1305.KeySize]
+	salts := random[chacha20poly1305.KeySize:]
+	buffer := recordBuffers.Get().(*recordBuffer)
+	content := w.newContent()
+	content.Envelopes = buffer.sealItems(key, salts, envelopes, namer)
+
+	run := &SealedRun{Count: int(content.Envelopes.Count), index: w.session.Index()}
+	head, err := w.sealHead(content, run.Count)
+	if err != nil {
+		return nil, err
+	}
+	head.HasEnvelope = true
+	head.NamingKey = namer.statedKey()
+	if run.Count > 1 {
+		run.Body = buffer.withHead(signed.Encode(head))
+		run.buffer = buffer
+		return run, nil
+	}
+
+	head.Attached = buffer.last
+	head.Run = &v1.RunPlace{Salt: salts[:saltBytes]}
+	run.Body = signed.Encode(head)
+	run.Headers = namer.shown(envelopes[0].Headers)
+	recordBuffers.Put(buffer)
+	return run, nil
 }
 
 func (w *Writer) newContent() *v1.SealedContent {
@@ -138,76 +158,31 @@ func (w *Writer) newContent() *v1.SealedContent {
 	}
 }
 
-// sealAlone puts a message that belongs to no run into its content, or attaches it to the returned body. The
-// attached bytes lie in buffer.
-func sealAlone(content *v1.SealedContent, draft Draft, buffer *[]byte) *v1.SealedBody {
-	headersHash := hashHeaders(draft.Headers)
-	content.HeadersHash = headersHash[:]
-	if len(draft.Body) < attachedBytesMin {
-		content.Body = draft.Body
-		return &v1.SealedBody{}
+// sealHead encrypts the head of a number of messages, and adds the fields that lead a reader to the session's key.
+func (w *Writer) sealHead(content *v1.SealedContent, messages int) (*v1.SealedBody, error) {
+	ciphertext, err := w.session.Encrypt(signed.Encode(content))
+	if err != nil {
+		return nil, err
 	}
-	content.AttachedKey = signed.Random(chacha20poly1305.KeySize)
-	attached := must(chacha20poly1305.New(content.AttachedKey)).Seal((*buffer)[:0], zeroNonce[:], draft.Body, nil)
-	*buffer = attached
-	attachedHash := signed.Sum(attached)
-	content.AttachedHash = attachedHash[:]
-	return &v1.SealedBody{Attached: attached}
-}
-
-// encodeNext counts a message, and encodes it with the fields that lead a reader to the session's key.
-func (w *Writer) encodeNext(sealed *v1.SealedBody) []byte {
-	w.count++
-	sealed.SessionId = w.session.ID
-	sealed.Epoch = w.ring.terms.Epoch
-	sealed.KeyringId = w.ring.id[:]
-	sealed.InMemory = true
+	head := &v1.SealedBody{
+		SessionId:  w.session.ID,
+		Epoch:      w.ring.terms.Epoch,
+		Ciphertext: ciphertext,
+		KeyringId:  w.ring.id[:],
+		InMemory:   true,
+	}
 
 	alwaysCarries := !w.audience.roster.policy.Persist
-	if alwaysCarries || w.count <= ticketCarriers {
-		sealed.Ticket = w.ticket
-		sealed.KeepsTicket = !alwaysCarries && w.count == ticketCarriers
+	if alwaysCarries || w.count < ticketCarriers {
+		head.Ticket = w.ticket
+		head.KeepsTicket = !alwaysCarries && w.count+messages >= ticketCarriers
 	}
-	return signed.Encode(sealed)
+	w.count += messages
+	return head, nil
 }
 
 // NoteStored records the sequence of a message. Later messages state it, so that readers detect a forked history.
 func (w *Writer) NoteStored(slot Slot, sequence uint64) {
 	w.storedSlot = slot
 	w.storedSequence = sequence
-}
-
-// zeroNonce suffices for an attached body, because each key encrypts only one.
-var zeroNonce [chacha20poly1305.NonceSize]byte
-
-// noHeadersHash spares most messages one hash.
-var noHeadersHash = signed.Sum(nil)
-
-func hashHeaders(headers []*v1.Header) hash {
-	if len(headers) == 0 {
-		return noHeadersHash
-	}
-	// The headers of a request fit, and so need no allocation.
-	encoded := make([]byte, 0, 256)
-	for _, header := range headers {
-		encoded = protowire.AppendVarint(encoded, uint64(textFieldSize(header.Name)+textFieldSize(header.Value)))
-		encoded = appendTextField(encoded, 1, header.Name)
-		encoded = appendTextField(encoded, 2, header.Value)
-	}
-	return signed.Sum(encoded)
-}
-
-// appendTextField encodes a field of a v1.Header as protobuf does, which leaves out an empty one.
-func appendTextField(encoded []byte, number protowire.Number, text string) []byte {
-	if text == "" {
-		return encoded
-	}
-	return protowire.AppendString(protowire.AppendTag(encoded, number, protowire.BytesType), text)
-}
-
-func textFieldSize(text string) int {
-	if text == "" {
-		return 0
-	}
-	return 1 + protowire.SizeBytes(len(text))
 }

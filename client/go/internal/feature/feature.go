@@ -4,6 +4,6 @@ package feature
 const (
 	// Feature is the level of this release, which the SDK requires of a cluster.
 	Feature = 15
-	// Client is the level that a reader needs for the messages that this SDK writes.
-	Client = 14
+	// Envelopes is the level that a reader needs for the messages that this SDK writes.
+	Envelopes = 15
 )

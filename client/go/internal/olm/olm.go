@@ -193,11 +193,20 @@ func (i *Inbound) Decrypt(ciphertext []byte, known Verified) (_ []byte, _ uint32
 		return nil, 0, olm.ErrBadSignature
 	}
 
+	plaintext, err := i.ratchetAt(parsed.MessageIndex).Decrypt(ciphertext, &parsed)
+	return plaintext, parsed.MessageIndex, err
+}
+
+// Export returns the session in the export format, at an index that it has decrypted.
+func (i *Inbound) Export(index uint32) []byte {
+	return message.MegolmSessionExport{Counter: index, RatchetData: i.ratchetAt(index).Data, PublicKey: i.ID()}.Encode()
+}
+
+func (i *Inbound) ratchetAt(index uint32) *megolm.Ratchet {
 	ratchet := &i.session.Ratchet
-	if parsed.MessageIndex < ratchet.Counter {
+	if index < ratchet.Counter {
 		ratchet = new(i.session.InitialRatchet)
 	}
-	ratchet.AdvanceTo(parsed.MessageIndex)
-	plaintext, err := ratchet.Decrypt(ciphertext, &parsed)
-	return plaintext, parsed.MessageIndex, err
+	ratchet.AdvanceTo(index)
+	return ratchet
 }

@@ -3,7 +3,6 @@ package publish
 
 import (
 	"context"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -23,7 +22,7 @@ const (
 	bypassingMax = 256
 )
 
-// Message is a message on its way to a room. Its result is set when Done is closed.
+// Message is a message on its way to a room. Its result is set before Answered.
 type Message struct {
 	Headers []*v1.Header
 	Body    []byte
@@ -38,20 +37,21 @@ type Message struct {
 	Traceparent string
 	// DefersAck lets the node of an ephemeral room acknowledge the message late. Later messages do not wait for that.
 	DefersAck bool
-	// OnResult, if set, is called before Done is closed.
-	OnResult func(sequence uint64, err error)
+	// Owner, if set, learns of the result before Answered is set.
+	Owner interface{ NoteResult() }
 
-	Done        chan struct{}
+	Answered    Signal
 	Err         error
 	Sequence    uint64
 	TimeMs      uint64
 	IsDuplicate bool
 
 	size int
-	// wire is the encrypted or signed form, and slot its place in the writer's session.
-	wire  *v1.OutgoingMessage
-	slot  e2e.Slot
-	seals int
+	// In an encrypted room, the message has a position in a run, and nodes get its id as hiddenID.
+	run      *e2e.SealedRun
+	hiddenID *v1.MessageId
+	position uint32
+	seals    uint8
 	// isInDoubt is set once an attempt has ended without an answer.
 	isInDoubt bool
 }
@@ -68,8 +68,12 @@ type Publisher struct {
 	// isDismissed makes the publisher rest and leave its group as soon as it has no work.
 	isDismissed atomic.Bool
 
-	mu           sync.Mutex
-	queue        []*Message
+	mu         sync.Mutex
+	queue      []*Message
+	queueBytes int
+	// The sender is woken once the queue has what it wants, and then not again until it has taken the queue.
+	wanted       demand
+	isWoken      bool
 	pending      int
 	pendingBytes int
 	// bypassing counts the pending messages that do not travel on the stream.
@@ -123,7 +127,7 @@ func (p *Publisher) Hold() (release func()) {
 	return func() {
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.countAnswer(0)
+		p.countAnswers(1, 0)
 	}
 }
 
@@ -154,7 +158,8 @@ func (p *Publisher) Enqueue(ctx context.Context, m *Message) error {
 		return err
 	}
 	p.queue = append(p.queue, m)
-	p.wakeSender()
+	p.queueBytes += m.size
+	p.wakeIfWanted()
 	return nil
 }
 
@@ -172,14 +177,13 @@ func (p *Publisher) Bypass(ctx context.Context, m *Message, send func(context.Co
 		p.mu.Lock()
 		p.bypassing--
 		p.mu.Unlock()
-		p.finish(m, err)
+		p.finish(err, m)
 	}()
 	return nil
 }
 
 // admit waits until the publisher has space for a message, and counts it as unanswered. The caller holds the lock.
 func (p *Publisher) admit(ctx context.Context, m *Message, bypasses bool) error {
-	m.Done = make(chan struct{})
 	m.size = len(m.Body) + len(m.ID.GetText())
 	for _, header := range m.Headers {
 		m.size += len(header.Name) + len(header.Value)
@@ -208,6 +212,21 @@ func (p *Publisher) admit(ctx context.Context, m *Message, bypasses bool) error 
 		go p.sender.run()
 	}
 	return nil
+}
+
+// wakeIfWanted wakes the sender if the queue meets its demand. The caller holds the lock.
+func (p *Publisher) wakeIfWanted() {
+	if !p.isWoken && p.wanted.isMetBy(p.queue, p.queueBytes) {
+		p.isWoken = true
+		p.wakeSender()
+	}
+}
+
+// want lets the sender sleep until the queue meets a demand, or until it takes the queue for another reason.
+func (p *Publisher) want(more demand) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.wanted = more
 }
 
 func (p *Publisher) wakeSender() {
@@ -258,6 +277,7 @@ func (p *Publisher) expire() {
 		p.sender.replaceProducer()
 		// Encrypted messages state the sequence of an earlier one, and a new producer would not notice its loss.
 		p.sender.writer = nil
+		p.sender.namer = nil
 	}
 	p.group.leave(p)
 }
@@ -304,40 +324,51 @@ func (p *Publisher) Doubt(m *Message, err error) *fault.Error {
 	return fault.AdviseInDoubt(e, remedy)
 }
 
-func (p *Publisher) finish(m *Message, err error) {
-	m.Err = err
-	if err != nil && m.isInDoubt {
-		m.Err = p.Doubt(m, err)
+// finish gives messages the same result.
+func (p *Publisher) finish(err error, messages ...*Message) {
+	bytes := 0
+	for _, m := range messages {
+		m.Err = err
+		if err != nil && m.isInDoubt {
+			m.Err = p.Doubt(m, err)
+		}
+		if m.Owner != nil {
+			m.Owner.NoteResult()
+		}
+		m.Body = nil
+		m.run = nil
+		bytes += m.size
 	}
-	if m.OnResult != nil {
-		m.OnResult(m.Sequence, m.Err)
-	}
-	m.Body = nil
-	m.wire = nil
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	close(m.Done)
-	p.countAnswer(m.size)
+	for _, m := range messages {
+		m.Answered.Set()
+	}
+	p.countAnswers(len(messages), bytes)
 }
 
-// countAnswer records that a message of a size is answered. The caller holds the lock.
-func (p *Publisher) countAnswer(size int) {
-	p.pending--
-	p.pendingBytes -= size
+// countAnswers records that messages of a total size are answered. The caller holds the lock.
+func (p *Publisher) countAnswers(count, bytes int) {
+	p.pending -= count
+	p.pendingBytes -= bytes
 	if p.progress != nil {
 		close(p.progress)
 		p.progress = nil
 	}
 }
 
-// take empties the queue.
-func (p *Publisher) take() []*Message {
+// take appends the queued messages to others, and empties the queue.
+func (p *Publisher) take(others []*Message) []*Message {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	taken := p.queue
-	p.queue = nil
-	return slices.Clip(taken)
+	others = append(others, p.queue...)
+	clear(p.queue)
+	p.queue = p.queue[:0]
+	p.queueBytes = 0
+	p.wanted = demand{}
+	p.isWoken = false
+	return others
 }
 
 // rest lets the goroutine end, unless a message has arrived.

@@ -39,7 +39,10 @@ type sender struct {
 	room        *v1.Room
 	isEncrypted bool
 	writer      *e2e.Writer
-	signer      *e2e.Signer
+	// namer is nil until a message of the writer needs it. All later runs state its key, so that the nodes reject them
+	// along with an earlier one, and none overtakes it.
+	namer  *e2e.Namer
+	signer *e2e.Signer
 
 	waiting []*Message
 	// flight holds the numbered messages without a final answer. The first has the producer number `number`.
@@ -68,6 +71,8 @@ type exchange struct {
 	unguard    func()
 	// isNear is true once the node has answered a request quickly.
 	isNear bool
+	// outgoing holds the messages of the last request, and is used again for the next, since gRPC encodes a request at once.
+	outgoing []*v1.OutgoingMessage
 }
 
 type sentRequest struct {
@@ -106,11 +111,11 @@ func (s *sender) failAll(err error) {
 	if e := fault.Of(err); e.Retry == fault.SameID && !fault.IsRefusal(e) {
 		certain = fault.New(fault.Unreachable, "%s", e.Message)
 	}
-	for _, m := range slices.Concat(s.stale, s.flight, s.waiting, s.take()) {
+	for _, m := range s.take(slices.Concat(s.stale, s.flight, s.waiting)) {
 		if m.isInDoubt {
-			s.finish(m, s.unanswered(err))
+			s.finish(s.unanswered(err), m)
 		} else {
-			s.finish(m, certain)
+			s.finish(certain, m)
 		}
 	}
 	if len(s.flight) > 0 && s.room.Policy.Persist {
@@ -233,9 +238,7 @@ func (s *sender) abandon(sent int, err error) {
 	}
 	// An ephemeral room recognises no repetition, so its messages are sent at most once.
 	if !s.room.Policy.Persist && sent > 0 {
-		for _, m := range s.advance(sent) {
-			s.finish(m, s.unanswered(err))
-		}
+		s.finish(s.unanswered(err), s.advance(sent)...)
 	}
 }
 
@@ -263,7 +266,7 @@ func (s *sender) fill(x *exchange) error {
 		}
 
 		batch := s.flight[x.sent:]
-		batch = batch[:batchLength(batch)]
+		batch = batch[:requestLength(batch)]
 		x.tag++
 		x.isDeferred = s.mayDefer(x, batch)
 		request := &v1.PublishRequest{
@@ -274,12 +277,12 @@ func (s *sender) fill(x *exchange) error {
 			FirstNumber: s.number + uint64(x.sent),
 			KeptMs:      uint64(min(producerKept+s.conn.Patience, 24*time.Hour).Milliseconds()),
 			Token:       token,
+			Messages:    x.describe(batch),
 			TtlMs:       uint64(batch[0].TTL.Milliseconds()),
 
 			DeferAcceptance: x.isDeferred,
 		}
 		for _, m := range batch {
-			request.Messages = append(request.Messages, m.wire)
 			if m.Traceparent != "" && len(request.Traceparents) < tracesMax {
 				request.Traceparents = append(request.Traceparents, m.Traceparent)
 			}
@@ -290,8 +293,41 @@ func (s *sender) fill(x *exchange) error {
 		x.requests = append(x.requests, sentRequest{len(batch), time.Now()})
 		x.sent += len(batch)
 		x.Send(request)
+		for _, sent := range request.Messages {
+			*sent = v1.OutgoingMessage{}
+		}
 	}
 	return nil
+}
+
+// describe returns the messages of a request.
+func (x *exchange) describe(batch []*Message) []*v1.OutgoingMessage {
+	for len(x.outgoing) < len(batch) {
+		x.outgoing = append(x.outgoing, &v1.OutgoingMessage{})
+	}
+	for i, m := range batch {
+		out := x.outgoing[i]
+		out.ReplyTo = m.ReplyTo
+		out.Upload = m.Upload
+		if m.run == nil {
+			out.Id = m.ID
+			out.Headers = m.Headers
+			out.Body = m.Body
+			out.Part = m.IsPart
+			continue
+		}
+
+		out.Id = m.hiddenID
+		if m.run.Count > 1 {
+			out.RunPosition = &m.position
+		}
+		// A request that repeats messages may begin inside a run.
+		if i == 0 || m.position == 0 {
+			out.Headers = m.run.Headers
+			out.Body = m.run.Body
+		}
+	}
+	return x.outgoing[:len(batch)]
 }
 
 // maySend reports whether the window has space for another request. An ephemeral room gets one at a time, so that a
@@ -325,68 +361,104 @@ func (s *sender) admit(x *exchange) error {
 		s.waiting = append(s.stale, s.waiting...)
 		s.stale = nil
 	}
-	s.waiting = append(s.waiting, s.take()...)
-	if len(s.waiting) == 0 || len(s.stale) > 0 {
+	s.waiting = s.take(s.waiting)
+	if len(s.waiting) == 0 {
 		return nil
 	}
-	if x.isNear && s.room.Policy.Persist && !isWorthSending(s.waiting, len(x.requests)) {
-		return nil
-	}
-
-	if s.isEncrypted && (s.writer == nil || !s.writer.IsCurrent()) {
-		// Messages under the old keyring may still be rejected, and later ones must not overtake them.
-		if len(s.flight) > 0 {
+	if x.isNear && s.room.Policy.Persist {
+		if lacking := shortfall(s.waiting, len(x.requests)); lacking != (demand{}) {
+			s.want(lacking)
 			return nil
 		}
-		writer, err := s.keys.NewWriter(s.conn.Life(), string(s.room.RoomId))
-		if err != nil {
-			return err
-		}
-		s.writer = writer
 	}
 
-	count := batchLength(s.waiting)
-	if len(s.flight)+count > flightMax {
+	batch := s.waiting[:batchLength(s.waiting)]
+	needsKeys := s.isEncrypted && (s.writer == nil || !s.writer.IsCurrent() || s.lacksNamer(batch))
+	// Messages under the old keys may still be rejected, and later ones must not overtake them.
+	if len(s.stale) > 0 || needsKeys && len(s.flight) > 0 || len(s.flight)+len(batch) > flightMax {
+		s.want(untilAnswer(s.waiting))
 		return nil
 	}
-	var toSeal []*Message
-	for _, m := range s.waiting[:count] {
-		m.wire = &v1.OutgoingMessage{Headers: m.Headers, Body: m.Body, Id: m.ID, Part: m.IsPart, ReplyTo: m.ReplyTo}
-		m.wire.Upload = m.Upload
-		switch {
-		case m.IsPart:
-		case s.isEncrypted:
-			toSeal = append(toSeal, m)
-		case s.signer != nil:
-			m.wire.Headers = s.signer.Sign(m.Headers, m.Body)
-		}
-	}
-	if len(toSeal) > 0 {
-		if err := s.seal(toSeal); err != nil {
+	if needsKeys {
+		if err := s.fetchKeys(batch); err != nil {
 			return err
 		}
 	}
-	s.flight = append(s.flight, s.waiting[:count]...)
-	s.waiting = s.waiting[count:]
+
+	if err := s.protect(batch); err != nil {
+		return err
+	}
+	s.flight = append(s.flight, batch...)
+	s.waiting = s.waiting[len(batch):]
 	return nil
 }
 
-// seal encrypts messages together, so that they can form runs.
-func (s *sender) seal(messages []*Message) error {
-	drafts := make([]e2e.Draft, len(messages))
-	for i, m := range messages {
-		drafts[i] = e2e.Draft{Headers: m.Headers, Body: m.Body}
+// lacksNamer reports whether a batch of an encrypted room needs the naming key, and the sender has no current one.
+func (s *sender) lacksNamer(batch []*Message) bool {
+	needsName := func(m *Message) bool { return m.ID != nil || e2e.HasHidden(m.Headers) }
+	return s.room.Policy.Persist && slices.ContainsFunc(batch, needsName) && !s.namer.IsCurrent()
+}
+
+// fetchKeys gets the writer and the namer with which to encrypt a batch.
+func (s *sender) fetchKeys(batch []*Message) (err error) {
+	ctx := s.conn.Life()
+	room := string(s.room.RoomId)
+	switch {
+	case s.writer == nil:
+		s.namer = nil
+		s.writer, err = s.keys.NewWriter(ctx, room)
+	case !s.writer.IsCurrent():
+		s.writer, err = s.writer.Renew(ctx)
 	}
-	sealed, err := s.writer.Seal(drafts...)
+	if err == nil && s.lacksNamer(batch) {
+		s.namer, err = s.keys.Namer(ctx, room)
+	}
 	if err != nil {
-		return err
+		s.writer = nil
 	}
-	for i, m := range messages {
-		m.seals++
-		m.wire.Body = sealed[i].Body
-		m.slot = sealed[i].Slot
+	return err
+}
+
+// protect encrypts or signs a batch, as its room requires. The parts of files are encrypted already.
+func (s *sender) protect(batch []*Message) error {
+	for len(batch) > 0 && (s.isEncrypted || s.signer != nil) {
+		count := 1
+		switch m := batch[0]; {
+		case m.IsPart:
+		case s.isEncrypted:
+			var err error
+			if count, err = s.sealRun(batch); err != nil {
+				return err
+			}
+		default:
+			m.Headers = s.signer.Sign(m.Headers, m.Body)
+		}
+		batch = batch[count:]
 	}
 	return nil
+}
+
+// sealRun encrypts the first messages of a batch as one run, and returns their number.
+func (s *sender) sealRun(batch []*Message) (int, error) {
+	batch = batch[:min(len(batch), e2e.RunMessagesMax)]
+	envelopes := make([]e2e.Envelope, 0, e2e.RunMessagesMax)
+	for _, m := range batch[:runLength(batch)] {
+		envelopes = append(envelopes, e2e.Envelope{Headers: m.Headers, ID: m.ID.GetText(), Body: m.Body})
+	}
+	run, err := s.writer.Seal(envelopes, s.namer)
+	if err != nil {
+		return 0, err
+	}
+
+	for i, m := range batch[:run.Count] {
+		m.seals++
+		m.run = run
+		m.position = uint32(i)
+		if m.ID != nil {
+			m.hiddenID = s.namer.HideID(m.ID, e2e.MessageID)
+		}
+	}
+	return run.Count, nil
 }
 
 // settle applies the answer to the oldest request. After an error, the rest is sent again on another stream.
@@ -503,10 +575,11 @@ func (s *sender) reject(messages []*Message, err *fault.Error) {
 			m.isInDoubt = false
 			s.stale = append(s.stale, m)
 			s.writer = nil
+			s.namer.NoteRefusal()
 		} else {
 			// If an earlier attempt had been stored, the id would have this content.
 			m.isInDoubt = m.isInDoubt && err.Code != fault.IDReused
-			s.finish(m, err)
+			s.finish(err, m)
 		}
 	}
 }
@@ -520,10 +593,17 @@ func (s *sender) accept(messages []*Message, outcome *v1.PublishOutcome, answer 
 		m.TimeMs = answer.TimeMs
 		// Without an id, a duplicate is merely this publisher's own repetition.
 		m.IsDuplicate = outcome.GetDuplicate() != nil && m.ID != nil
-		// Later readers do not see a message whose time to live is over, so no other message may refer to it.
-		if s.writer != nil && outcome.GetStored() != nil && m.TTL == 0 && !m.IsPart {
-			s.writer.NoteStored(m.slot, m.Sequence)
+		if m.run == nil {
+			continue
 		}
-		s.finish(m, nil)
+		// Later readers do not see a message whose time to live is over, so no other message may refer to it.
+		if s.writer != nil && outcome.GetStored() != nil && m.TTL == 0 {
+			s.writer.NoteStored(m.run.Slot(m.position), m.Sequence)
+		}
+		// Messages are answered in order, so no other one of the run is in flight.
+		if int(m.position) == m.run.Count-1 {
+			m.run.Recycle()
+		}
 	}
+	s.finish(nil, messages...)
 }
