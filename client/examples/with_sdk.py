@@ -1,6 +1,6 @@
 """Answers a message of a room, encrypted or not, through the SDK: python with_sdk.py IDENTITY CA NODES ROOM
 
-The checks of encrypted rooms are the SDK's own. encrypted_room.py does the same without it.
+The checks of encrypted rooms are the SDK's own. encrypted_room/ does the same without it.
 """
 import pathlib, sys
 
