@@ -189,7 +189,7 @@ impl Cursor {
 
     /// Returns as much of a failure's reason as is stored.
     pub(super) fn shorten_reason(&self, reason: &str) -> String {
-        let is_sealed = self.has_sealed_reasons && reason.starts_with(SEALED_REASON_PREFIX);
+        let is_sealed = self.has_sealed_reasons && reason.starts_with(SEALED_REASON_PREFIX) && reason.is_ascii();
         reason.chars().take(if is_sealed { SEALED_REASON_CHARS_MAX } else { REASON_CHARS_MAX }).collect()
     }
 
@@ -385,9 +385,9 @@ impl Cursor {
     /// sides of a change of the room's naming key, so later entries wait until the earlier ones are finished.
     fn comparable_end(&self, room: &RoomRow) -> u64 {
         let mut changes = room.naming_changes.iter().copied().filter(|_| !self.row.key_header.is_empty());
-        let is_barrier =
-            |change: &u64| self.row.next_sequence <= *change && self.first_unacked_sequence().max(room.floor) < *change;
-        changes.find(is_barrier).unwrap_or(room.next_sequence)
+        let barrier = changes.find(|change| self.first_unacked_sequence().max(room.floor) < *change);
+        // A gap may have moved the position past the change.
+        barrier.map_or(room.next_sequence, |change| change.max(self.row.next_sequence))
     }
 
     /// Moves past the first `count` of the [new entries](Self::new_entries).

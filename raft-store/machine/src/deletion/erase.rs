@@ -8,7 +8,7 @@ use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::id::RoomId;
 use unibus_proto::limits::ERASING_MAX;
 use unibus_proto::log::MessageErase;
-use unibus_proto::row::ErasingRow;
+use unibus_proto::row::{ErasingRow, RoomRow};
 use unibus_proto::v1::Reject;
 use unibus_trust::mutants;
 
@@ -36,11 +36,10 @@ pub(crate) fn erase_message(step: &mut Step<'_>, erase: &MessageErase) -> Result
     if rows::exists(step.rows, &key) || mutants::is(mutants::ERASE_IGNORED) {
         return Ok(done());
     }
-    if step.group.feature_level >= ENVELOPES_LEVEL && ids::forget_content(step.rows, id, sequence, erase.stored_ms) {
-        wipe::schedule_wipe_for_rows(step);
-    }
-    if sequence < room.floor {
-        // Retention was faster, but the bytes may still be there.
+    // Retention may have been faster, but the bytes and the id may still be there.
+    let is_deleted = sequence < room.floor;
+    let forgets_ids = step.group.feature_level >= ENVELOPES_LEVEL;
+    if is_deleted && !forgets_ids {
         return wipe::begin_wipe_if_needed(step);
     }
     let erasing = step.group.wipes.map_or(0, |wipes| wipes.erasing);
@@ -52,8 +51,24 @@ pub(crate) fn erase_message(step: &mut Step<'_>, erase: &MessageErase) -> Result
         reject(ErrorCode::Overloaded, message)
     })?;
 
+    if forgets_ids && ids::forget_content(step.rows, id, sequence, erase.stored_ms) {
+        wipe::schedule_wipe_for_rows(step);
+    } else if is_deleted {
+        return wipe::begin_wipe_if_needed(step);
+    }
+    if !is_deleted {
+        withdraw_message(step, (id, &room), sequence);
+    }
+    let wipe = wipe::begin_next_wipe(step);
+    rows::put(step.rows, &key, &ErasingRow { wipe });
+    step.group.wipes.get_or_insert_default().erasing += 1;
+    Ok(done())
+}
+
+/// Takes a message away from the room's consumers, and deletes the parts of its file.
+fn withdraw_message(step: &mut Step<'_>, (id, room): (RoomId, &RoomRow), sequence: u64) {
     let erased = sequence..sequence + 1;
-    backlog::exclude_from_backlogs(step, (id, &room), erased.clone());
+    backlog::exclude_from_backlogs(step, (id, room), erased.clone());
     consumer::deleted::remove_from_all_consumers(step, id, slice::from_ref(&erased));
     // The parts go first, so that the same wipe covers them.
     let mut budget = DeletionBudget::default();
@@ -61,10 +76,6 @@ pub(crate) fn erase_message(step: &mut Step<'_>, erase: &MessageErase) -> Result
         files::delete_parts(step, id, upload, &mut budget);
     }
     budget.finish(step);
-    let wipe = wipe::begin_next_wipe(step);
-    rows::put(step.rows, &key, &ErasingRow { wipe });
-    step.group.wipes.get_or_insert_default().erasing += 1;
-    Ok(done())
 }
 
 /// Deletes the rows that track erased messages whose bytes were removed from disk by wipe number `wipe` or an earlier

@@ -119,7 +119,15 @@ impl<E: Env> Compactor<E> {
                 self.last_clean_index = Some(index).filter(|_| !files.iter().any(FileUsage::is_sparse));
                 break;
             };
-            self.propose_rewrite(&files[chosen]).await?;
+            let files = &files[chosen];
+            let (rewrite, _) = self.prepare_rewrite(files).await?;
+            // The messages that are left of a run take more space once its record is split.
+            let frees_nothing = rewrite.length >= files.iter().map(|file| file.bytes).sum();
+            if frees_nothing && files.iter().any(FileUsage::is_sparse) {
+                files.iter().for_each(|file| self.survey.count_as_full(file.id));
+                continue;
+            }
+            self.propose_rewrite(rewrite).await?;
         }
         Ok(())
     }
@@ -144,7 +152,9 @@ impl<E: Env> Compactor<E> {
         }
         while let Some(at) = files.iter().position(|file| todo.contains(&file.id)) {
             let chosen = choice::extend_with_neighbours(&files, at..at + 1, self.segment_bytes);
-            todo.extend(self.propose_rewrite(&files[chosen]).await?);
+            let (rewrite, incomplete) = self.prepare_rewrite(&files[chosen]).await?;
+            self.propose_rewrite(rewrite).await?;
+            todo.extend(incomplete);
             rewrites += 1;
             files = self.measure_files().await?;
         }
@@ -161,10 +171,10 @@ impl<E: Env> Compactor<E> {
         Ok(self.survey.measure_files(&self.group).await?)
     }
 
-    /// Proposes a log entry that compacts the adjacent segment `files` into one. An entry can list the deletions of
-    /// only a limited number of rooms and gaps. If some did not fit, returns the new file's id, so that the caller can compact
-    /// it again.
-    async fn propose_rewrite(&self, files: &[FileUsage]) -> Result<Option<u64>, CompactionError> {
+    /// Computes the log entry that compacts the adjacent segment `files` into one. An entry can list the deletions of
+    /// only a limited number of rooms and gaps. If some did not fit, also returns the new file's id, so that the caller can
+    /// compact it again.
+    async fn prepare_rewrite(&self, files: &[FileUsage]) -> Result<(SegmentRewrite, Option<u64>), CompactionError> {
         let segments = &self.group.0.replica.segments;
         let row = self.group.view(|machine| machine.group_row());
         let number = row.rewrites.saturating_add(1);
@@ -172,12 +182,7 @@ impl<E: Env> Compactor<E> {
         let id = rewritten_id(sources.last().copied().map_or(0, last_segment), number);
         let (omissions, gaps, is_complete) = self.collect_omissions(&sources, row.wipes.unwrap_or_default()).await?;
 
-        let space = self.group.space();
-        let needed = files.iter().map(|file| file.live_bytes).sum::<u64>() + space.marks().reserve_bytes;
-        space
-            .require_free_bytes("a rewritten segment file, in addition to the reserve", needed)
-            .await
-            .map_err(CompactionError::Other)?;
+        self.require_space(files.iter().map(|file| file.live_bytes).sum()).await?;
         let new =
             Box::pin(segments.dry_run_rewrite(&sources, (id, &omissions, &gaps), &self.rewrite_limiter.rate_limiter))
                 .await?;
@@ -197,10 +202,22 @@ impl<E: Env> Compactor<E> {
                 .map(|(room, Range { start, end })| RoomRange { room_id: room.to_bytes(), start, end })
                 .collect(),
         };
+        Ok((rewrite, (!is_complete).then_some(id)))
+    }
+
+    async fn propose_rewrite(&self, rewrite: SegmentRewrite) -> Result<(), CompactionError> {
+        let (files, bytes) = (rewrite.files.len(), rewrite.length);
+        self.require_space(bytes).await?;
         self.propose(Command::SegmentRewrite(rewrite)).await?;
-        let before: u64 = files.iter().map(|file| file.bytes).sum();
-        tracing::debug!(group = %self.group.id(), files = files.len(), before, after = new.entry.length, "rewrote segments");
-        Ok((!is_complete).then_some(id))
+        tracing::debug!(group = %self.group.id(), files, bytes, "rewrote segments");
+        Ok(())
+    }
+
+    async fn require_space(&self, file_bytes: u64) -> Result<(), CompactionError> {
+        let space = self.group.space();
+        let needed = file_bytes + space.marks().reserve_bytes;
+        let found = space.require_free_bytes("a rewritten segment file, in addition to the reserve", needed).await;
+        found.map_err(CompactionError::Other)
     }
 
     /// Returns what a rewrite of `sources` should leave out, and whether that covers all of their deleted records.

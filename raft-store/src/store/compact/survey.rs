@@ -58,6 +58,14 @@ impl<E: Env> Survey<E> {
         Ok(files)
     }
 
+    /// Counts none of a file's bytes as deleted until it loses another record, because a rewrite would not shrink it.
+    pub fn count_as_full(&mut self, id: u64) {
+        if let Some(known) = self.0.get_mut(&id) {
+            known.file.live_bytes = known.file.bytes;
+            known.sparse_since = None;
+        }
+    }
+
     async fn measure_file(&mut self, group: &Group<E>, id: u64, row: &SegmentRow) -> Result<FileUsage, TimelineError> {
         let segments = &group.0.replica.segments;
         let mut known = match self.0.remove(&id) {

@@ -78,7 +78,7 @@ impl Chunk {
         }
     }
 
-    fn sequence(&self, index: usize) -> u64 {
+    pub(super) fn sequence(&self, index: usize) -> u64 {
         let skipped = self.row.sequence_skips.iter().take(index + 1).fold(0, |sum: i64, skip| sum.wrapping_add(*skip));
         self.row.first_sequence.wrapping_add(index as u64).wrapping_add_signed(skipped)
     }

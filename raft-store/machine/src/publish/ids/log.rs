@@ -171,14 +171,18 @@ fn schedule_check(step: &mut Step<'_>, room: RoomId, log: &mut IdLogRow, due_ms:
 }
 
 /// Removes the checksum and the digest that came with the id of an erased message, because they would confirm a guess of its
-/// content. The message was stored at the log time `stored_ms`. Returns whether there were any.
+/// content. The message was stored at the log time `stored_ms`; 0 = it is deleted, and the time unknown. Returns whether there
+/// were any.
 pub(crate) fn forget_content(rows: &mut dyn Rows, room: RoomId, sequence: u64, stored_ms: u64) -> bool {
     let IdLogRow { first_chunk, end_chunk, .. } = IdLog::open(rows, room).row;
     let mut begun = first_chunk;
     let mut end = end_chunk;
     while begun < end {
         let middle = begun.midpoint(end);
-        if read_chunk(rows, room, middle).first_ms() <= stored_ms { begun = middle + 1 } else { end = middle }
+        let chunk = read_chunk(rows, room, middle);
+        // The time is the better guide, because the ids of schedules have revisions in place of sequences.
+        let has_begun = if stored_ms > 0 { chunk.first_ms() <= stored_ms } else { chunk.sequence(0) <= sequence };
+        if has_begun { begun = middle + 1 } else { end = middle }
     }
 
     let mut has_changed = false;
