@@ -206,7 +206,7 @@ fn a_lost_answer_is_repeated_long_before_its_job_expires() {
 fn a_refusal_after_progress_frames_keeps_its_code() {
     run("30s", PATIENCE, async |Setup { room, slow, .. }| {
         let absent = slow.consumer(&room, "absent".parse().unwrap());
-        let refused = absent.fail(Sequence(1), &"x".repeat(2 * BYTES_PER_SECOND), false).await;
+        let refused = absent.ack((1..1_000).step_by(2).map(Sequence)).await;
         assert_eq!(refused.unwrap_err().code, ErrorCode::ConsumerNotFound);
     });
 }

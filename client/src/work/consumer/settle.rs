@@ -86,13 +86,6 @@ impl Consumer {
         self.report_by_sequence(failed, Report::of(Outcome::Term)).await
     }
 
-    /// Reports a message as failed, with a reason. It is delivered again after the consumer's retry delay or, if
-    /// `is_last` is set, becomes a dead letter. The nodes keep the reason of a dead letter, and get it as it is
-    /// given here.
-    pub async fn fail(&self, failed: Sequence, reason: &str, is_last: bool) -> Result<(), Error> {
-        self.report_by_sequence([failed], Report::failure(failed, reason, is_last)).await
-    }
-
     /// Renews the leases of messages that are still being worked on, each for the consumer's full ack wait.
     pub async fn in_progress(&self, held: impl IntoIterator<Item = Sequence>) -> Result<(), Error> {
         self.report_by_sequence(held, Report::of(Outcome::InProgress)).await
