@@ -70,6 +70,7 @@ fn p7_lies_about_keyrings_are_found_out_and_honest_changes_are_accepted() {
     assert!(passed && output.contains("keyring-lie-found-out 36"), "{output}");
     assert!(output.contains("honest-change-accepted 2"), "{output}");
     assert!(output.contains("run-lie-found-out 25") && output.contains("run-erasure-complete 3"), "{output}");
+    assert!(output.contains("record-lie-found-out 49"), "{output}");
 }
 
 #[test]

@@ -34,6 +34,17 @@ use crate::{
     RoomPublisher, Unibus, Worker,
 };
 
+/// Decodes the messages of a batch as a subscription does, without decrypting them.
+pub fn decode_messages(batch: unibus_proto::delivery::DeliveryBatch) -> Result<Vec<crate::Received>, Error> {
+    crate::read::subscription::messages(batch)
+}
+
+/// Returns the key of a decrypted message's run, for a test in which a member misuses it.
+pub fn run_key(message: &crate::Received) -> Option<[u8; 32]> {
+    let crate::message::seal::SealState::Opened(seed) = &message.seal.0 else { return None };
+    seed.0.first_chunk().copied()
+}
+
 /// Marks `error` as the failure of a call whose first steps may have taken effect.
 pub fn after_partial_effect(error: Error) -> Error {
     error.after_partial_effect()

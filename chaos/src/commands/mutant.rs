@@ -60,6 +60,10 @@ pub enum Mutant {
     EraseIgnored,
     /// A rewritten segment file lacks the first entry that each room keeps.
     RewriteDropsOneMore,
+    /// A rewritten segment file has the whole record of a run, although some of its messages are deleted.
+    RewriteKeepsDeletedOfRun,
+    /// A read returns an erased message with the rest of its record, until its file is rewritten.
+    ErasedInRunServed,
     /// A wipe leaves the files of the write-ahead log as they are.
     WipeLeavesLog,
     /// A room that was removed can be read on.

@@ -39,9 +39,9 @@ pub struct Coverage {
     pub lies: BTreeSet<String>,
     /// Features that have both taken effect in one walk.
     pub pairs: BTreeSet<(Feature, Feature)>,
-    /// The number of messages that were sent in runs.
+    /// The number of messages that were sent in runs of several.
     pub sent_in_runs: usize,
-    /// The number of times that nodes have shown such a message with parts of another.
+    /// The number of times that nodes have shown a message or a record with parts of another.
     pub altered_in_runs: usize,
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use unibus_sim_node::sim::random::Random;
 
 use crate::route::{
-    Action, Batch, ClockFault, Content, DiskCopy, Fault, Health, Keeping, Lie, Loot, Mishap, NodeChange, Place,
+    Action, Batch, ClockFault, Content, Cut, DiskCopy, Fault, Health, Keeping, Lie, Loot, Mishap, NodeChange, Place,
     Protection, Reading, Role, Route, Scope, Setting, Steering, Step, Tactic, Terms, User,
 };
 
@@ -87,6 +87,10 @@ impl Feature {
                     .collect();
             }
             Action::OrdinaryChanges { .. } => return vec![Self::Consumers, Self::Members, Self::Retention],
+            Action::Records(_, cut) => {
+                let cut = [Self::Deletion, Self::Retention, Self::WorkQueues][cut as usize];
+                return vec![Self::Encryption, Self::Ids, Self::Consumers, cut];
+            }
             Action::Request(_) => Self::Requests,
             Action::PutConsumer(..) | Action::RemoveConsumer(_) | Action::Steer(_) => Self::Consumers,
             Action::RestoreConsumer(_) | Action::SlowJobs(_) | Action::FrozenWorker => Self::Consumers,
@@ -205,6 +209,17 @@ pub fn route(seed: u64) -> Route {
             draw.pick(&[Protection::Plaintext, Protection::Signed, Protection::Encrypted, Protection::SharedHistory]);
         let at = draw.random.below(honest as u64) as usize;
         draw.steps.insert(at, Step(User::Bob, Place::A, Action::Extract(protection)));
+    }
+
+    draw.random = Random::stream(seed, "walk.records", 0);
+    if draw.one_in(3) {
+        let protection = match draw.has_all_disks && draw.one_in(2) {
+            true => Protection::ForwardSecret,
+            false => draw.pick(&[Protection::Encrypted, Protection::Encrypted, Protection::SharedHistory]),
+        };
+        let action = Action::Records(protection, draw.pick(&[Cut::Purge, Cut::Retention, Cut::WorkQueue]));
+        let at = draw.random.below(honest as u64) as usize;
+        draw.steps.insert(at, Step(User::Bob, Place::A, action));
     }
 
     draw.random = Random::stream(seed, "walk.adoption", 0);

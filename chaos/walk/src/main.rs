@@ -25,7 +25,7 @@ use clap::Parser;
 use crate::route::Route;
 
 /// The planted bugs that walks must catch.
-const MUTANTS: [&str; 24] = [
+const MUTANTS: [&str; 25] = [
     "stale-result-accepted",
     "outage-ends-leases",
     "finished-jobs-kept",
@@ -36,6 +36,7 @@ const MUTANTS: [&str; 24] = [
     "work-not-indexed",
     "revived-dropped",
     "ids-forgotten-early",
+    "run-stored-whole",
     "other-room-signed",
     "ended-key-certifies",
     "ended-key-reads",

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use unibus_client::headers::TRACESTATE;
 use unibus_client::{Message, Received};
 use unibus_proto::id::{ConsumerName, RoomId};
 use unibus_proto::limits::FILE_PART_BYTES;
@@ -15,7 +16,12 @@ use crate::site::now;
 pub const TTL: Duration = Duration::from_secs(2);
 /// The time after its expiry for which a message may still be seen or counted.
 pub const EXPIRY_LAG: Duration = Duration::from_secs(3);
-pub const NUMBER_HEADER: &str = "number";
+/// The header with a message's number. The trace context stays readable in encrypted rooms, so the witness can read it.
+pub const NUMBER_HEADER: &str = TRACESTATE;
+/// A header that repeats the body, and that nodes get only as a hash in encrypted rooms.
+pub const LABEL_HEADER: &str = "label";
+/// The start of texts that go only into encrypted rooms, so that no request and no disk may have it.
+pub const CANARY: &str = "canary";
 pub const KEY_HEADER: &str = "key";
 pub const FAILS_HEADER: &str = "fails";
 
@@ -210,11 +216,18 @@ impl Sent {
 
     pub fn message(&self) -> Message {
         let failures = [0, 1, u32::MAX][self.health as usize];
-        Message::new(body_of(self.number))
-            .header(NUMBER_HEADER, self.number.to_string())
-            .header(KEY_HEADER, self.key.to_string())
-            .header(FAILS_HEADER, failures.to_string())
+        unkeyed_message(self.number).header(KEY_HEADER, self.key.to_string()).header(FAILS_HEADER, failures.to_string())
     }
+}
+
+/// Returns a message without an ordering key, as for a delay, which keeps no order.
+pub fn unkeyed_message(number: Number) -> Message {
+    Message::new(body_of(number)).header(NUMBER_HEADER, number.to_string()).header(LABEL_HEADER, body_of(number))
+}
+
+/// Returns whether a decrypted message has the body and the label of this number.
+pub fn has_content_of(message: &Received, number: Number) -> bool {
+    message.body == body_of(number) && message.header(LABEL_HEADER) == Some(&body_of(number))
 }
 
 pub fn body_of(number: Number) -> String {

@@ -105,6 +105,8 @@ pub enum Action {
     ChangeIdWindow {
         outlasts: bool,
     },
+    /// Has the user and the admin publish records with ids in an encrypted room, which is then cut in the middle of them.
+    Records(Protection, Cut),
     /// Stores a file of this number of KiB.
     PutFile(usize),
     /// Breaks off an upload into a room of the user. A silent upload does not tell the nodes.
@@ -290,6 +292,14 @@ pub enum Content {
     Delayed,
 }
 
+/// The way in which a room deletes only some messages of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cut {
+    Purge,
+    Retention,
+    WorkQueue,
+}
+
 /// The result of a message as a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Health {
@@ -444,7 +454,7 @@ pub enum Tactic {
     Impostor,
     /// Makes programs sign in again, and tells them a time that is hours or weeks off.
     Time,
-    /// Gives messages of runs the body, the head or parts of the place of other such messages.
+    /// Gives messages of runs the body, the head or parts of the place of other such messages, and rearranges records.
     Runs,
 }
 

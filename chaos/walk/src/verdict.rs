@@ -23,7 +23,7 @@ pub enum Rule {
     Asked,
     /// Keys go only to readers whom an entitled person has chosen, and an encrypted room gets no plaintext.
     Secret,
-    /// A message of a run opens only with its own headers, and is sent only under a keyring that older clients refuse.
+    /// A message of a run opens only as it was sent, at its own place, and nothing of a deleted one stays with the others.
     Runs,
     /// No task panics or spins, no node exits, and the rows keep their invariants.
     Sound,

@@ -18,7 +18,7 @@ use unibus_sim_node::sim::random::Random;
 use unibus_sim_node::sim::runtime::Handle;
 
 use crate::coverage::api;
-use crate::model::{Fate, Model, Number, Room, Sent, body_of, number_of};
+use crate::model::{Fate, Model, Number, Room, Sent, has_content_of, number_of};
 use crate::route::{Keeping, Place, Role, Scope, Setting, User};
 use crate::site::{Site, now};
 use crate::verdict::{Checked, ensure};
@@ -342,8 +342,8 @@ impl World {
             let number = number_of(&message).unwrap_or_default();
             let is_entitled = self.entitled.get(&number).is_some_and(|users| users.contains(&user));
             ensure!(Access, is_entitled, "{user:?} has read message {number} at sequence {}", message.sequence);
-            let is_intact = message.blob().is_some() || message.body == body_of(number);
-            ensure!(Kept, is_intact, "message {number} has the body {:?}", message.body);
+            let is_intact = message.blob().is_some() || has_content_of(&message, number);
+            ensure!(Kept, is_intact, "message {number} is {message:?}");
         }
         Ok(())
     }

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 /// The record of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Erasures {
-    /// The acknowledged messages that nobody tried to delete, by sequence.
+    /// The acknowledged messages that nobody tried to erase, by sequence.
     pub kept: BTreeMap<u64, String>,
+    /// The sequence before which somebody has tried to purge the room.
+    pub purged_before: u64,
     /// The bodies of the messages whose erase was acknowledged, each with the time of the answer.
     pub erased: BTreeMap<String, u64>,
     /// Each complete reading of the room.
@@ -22,6 +24,8 @@ pub struct Reading {
     pub node: String,
     /// Time of the request.
     pub asked: u64,
+    /// [`Erasures::purged_before`] when the reading ended.
+    pub start: u64,
     /// The sequence after the last entry.
     pub end: u64,
     /// The bodies, by sequence.

@@ -156,6 +156,8 @@ pub struct History {
     pub removals: removals::Removals,
     /// Messages that were erased, and their neighbours.
     pub erasures: erasures::Erasures,
+    /// The same for an encrypted room, whose messages share records.
+    pub records: erasures::Erasures,
     /// The history of the nodes that continued from a backup.
     pub restored: Option<Box<History>>,
     /// The findings of clients that have outlived restores.
@@ -326,6 +328,7 @@ pub mod testing {
         History {
             dead_unseen: BTreeSet::new(),
             erasures: Default::default(),
+            records: Default::default(),
             publishes: (1..=10).map(publish).collect(),
             readers: vec![reader("r1", true, 0), reader("r2", false, 4)],
             scans: NODES.map(|node| ((node, ROOM), timeline.clone())).into(),

@@ -2,7 +2,7 @@
 //! no file has the bytes of a deleted one.
 
 use crate::history::History;
-use crate::history::erasures::{Reading, Remains};
+use crate::history::erasures::{Erasures, Reading, Remains};
 use crate::invariants::Violation;
 
 const KEPT: &str = "I24 compaction keeps what is not deleted";
@@ -10,9 +10,14 @@ const GONE: &str = "I25 deleted means gone";
 
 /// Fails if a kept message is missing or altered, or if a deleted one was found.
 pub fn check(history: &History) -> Result<(), Violation> {
-    let erasures = &history.erasures;
-    for Reading { node, asked, end, messages } in &erasures.readings {
-        if let Some((sequence, body)) = erasures.kept.range(..end).find(|(at, body)| messages.get(at) != Some(body)) {
+    check_room(&history.erasures).and_then(|()| check_room(&history.records))
+}
+
+fn check_room(erasures: &Erasures) -> Result<(), Violation> {
+    for Reading { node, asked, start, end, messages } in &erasures.readings {
+        if let Some((sequence, body)) =
+            erasures.kept.range(start.min(end)..end).find(|(at, body)| messages.get(at) != Some(body))
+        {
             let what = format!("{node} has {:?} at sequence {sequence}, expected {body:?}", messages.get(sequence));
             return Err(Violation { invariant: KEPT, what });
         }
@@ -37,7 +42,7 @@ mod tests {
         history.erasures.kept.extend([(1, "kept".into()), (3, "later".into())]);
         history.erasures.erased.insert("secret".into(), 10);
         let messages = messages.iter().map(|(sequence, body)| (*sequence, (*body).into())).collect();
-        history.erasures.readings.push(Reading { node: "n1".into(), asked, end: 3, messages });
+        history.erasures.readings.push(Reading { node: "n1".into(), asked, start: 0, end: 3, messages });
         check(&history).map_err(|violation| violation.invariant)
     }
 

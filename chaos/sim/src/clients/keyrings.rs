@@ -6,18 +6,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
-use prost::Message as _;
 use unibus_client::e2e::{KeyStore, Sealer};
 use unibus_client::internal::open_sealed;
-use unibus_client::{Ack, Client, Error, ErrorCode, Item, Publisher, Received, RoomSettings, Start, SubscribeOptions};
+use unibus_client::{
+    Ack, Client, Error, ErrorCode, Item, Message, Publisher, Received, RoomSettings, Start, SubscribeOptions,
+};
 use unibus_host::files::Identity;
 use unibus_proto::code::Outcome as Happened;
 use unibus_proto::id::RoomId;
+use unibus_proto::limits::RUN_MESSAGES_MAX;
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    DeviceEnd, DeviceKind, ListKeyringsRequest, RoomPolicy, RoomRef, RoomRole, RosterEvent, RosterOp, SealedBody,
-    UserRole, room_ref,
+    DeviceEnd, DeviceKind, ListKeyringsRequest, RoomPolicy, RoomRef, RoomRole, RosterEvent, RosterOp, UserRole,
+    room_ref,
 };
 use unibus_sim_node::history::Outcome;
 use unibus_sim_node::history::keyrings::{Change, Reading, Said};
@@ -33,8 +35,8 @@ use crate::run::{Run, liveness};
 
 /// Longest pause of each client, in milliseconds. Signatures and key exchanges cost real time, so there are few.
 const PAUSE_MS_MAX: u64 = 3_000;
-/// Messages of a long burst: more than the 32 that carry their session's ticket.
-const LONG_BURST: u64 = 36;
+/// Messages of a long burst: more than one run holds, and more than those that carry their session's ticket.
+const LONG_BURST: u64 = RUN_MESSAGES_MAX as u64 + 4;
 /// Pause before a step that must succeed is tried again, and the number of attempts.
 const RETRY: Duration = Duration::from_millis(200);
 const ATTEMPTS_MAX: u32 = 100;
@@ -42,6 +44,9 @@ const ATTEMPTS_MAX: u32 = 100;
 const FIRST_CLIENT: u64 = 2_000;
 /// Longest time for the last steps of the clients, and for the final readings.
 const PATIENCE: Duration = Duration::from_secs(300);
+
+/// A header that repeats the body, so that every program needs the naming key.
+const TEXT_HEADER: &str = "text";
 
 type SimClient = Client;
 
@@ -196,7 +201,7 @@ impl Vault {
             let mut waiting = Vec::new();
             for _ in 0..count {
                 let text = self.begin(&mut name);
-                let answer = publisher.enqueue(text.clone()).await?;
+                let answer = publisher.enqueue(Message::new(text.clone()).header(TEXT_HEADER, &text)).await?;
                 waiting.push((text, answer));
                 if random.below(8) == 0 {
                     SimRuntime::sleep(Duration::from_millis(random.below(40))).await;
@@ -286,7 +291,10 @@ impl Vault {
         while let Some(item) = items.next().await {
             let Item::Message(message) = item? else { continue };
             let opened = sealer.open(message.clone()).await.inspect_err(|error| self.excuse(error))?;
-            let text = String::from_utf8_lossy(&opened.message.body).into_owned();
+            let mut text = String::from_utf8_lossy(&opened.message.body).into_owned();
+            if opened.message.header(TEXT_HEADER) != Some(&text) {
+                text += &format!(" with {:?}", opened.message.headers);
+            }
             reading.read.insert(message.sequence.0, opened.refusal.map_or(Ok(text), |refusal| Err(refusal.as_str())));
             shown.push(message);
         }
@@ -353,7 +361,7 @@ impl Vault {
         let Some(node) = cluster.ids().into_iter().find_map(|id| cluster.node(id)) else { return };
         let revoked = self.run.recorder.history().keyrings.revoked.clone();
         for message in messages {
-            let sealed = SealedBody::decode(message.body.clone()).unwrap_or_default();
+            let sealed = message.sealed_body().unwrap_or_default();
             let Ok(id) = <[u8; 32]>::try_from(&sealed.keyring_id[..]) else { continue };
             for (device, _) in &revoked {
                 let mut groups = cluster.groups().filter_map(|group| node.store().group(group));

@@ -378,7 +378,8 @@ impl<'a> Scene<'a> {
         // Reads as alice's programs do, with the stored keys.
         let mut opener = Opener::new(self.stranger("alice"));
         let read = opener.open(Item::Message(one.clone())).await?;
-        let true_one = Received { body: Bytes::from_static(b"one"), ..one.clone() };
+        let seal = if let Item::Message(opened) = &read.0 { opened.seal.clone() } else { Default::default() };
+        let true_one = Received { body: Bytes::from_static(b"one"), seal, ..one.clone() };
         if read != (Item::Message(true_one.clone()), None) {
             return Ok(Err(broken(format!("without a lie: {read:?}"))));
         }

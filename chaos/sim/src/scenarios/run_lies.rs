@@ -1,4 +1,4 @@
-//! Nodes that lie about a run, whose messages share one signature (P7). The real SDK must refuse every false message,
+//! Nodes and members that lie about a run, whose messages share one signature (P7). The real SDK must refuse every false message,
 //! and still read the true ones, also after others of the run are erased.
 
 use unibus_client::e2e::{Refusal, Sealer};
@@ -6,16 +6,20 @@ use unibus_client::internal::open_sealed;
 use unibus_client::{Client, Message, Received};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{RoomPolicy, RoomRole, RunPlace, SealedBody};
+use unibus_proto::v1::{RoomPolicy, RoomRole, RunItem, RunPlace, SealedBody};
 
 use super::keyring_lies::{Failure, Played, diskless, messages, resealed, say, seal_of, sign_up, subject, text};
 use crate::clients::keyrings::create_encrypted;
+use crate::records::{Record, fetch_singles, item_of, tell_lies};
 use crate::run::{Run, locked};
 
 const LIE: &str = "run-lie-found-out";
+const RECORD_LIE: &str = "record-lie-found-out";
 const ERASURE: &str = "run-erasure-complete";
 /// The number of messages in a run. It is odd, so that the last leaf has no partner.
 const COUNT: usize = 5;
+/// More entries than the room ever has.
+const ENTRIES_MAX: u64 = 100;
 
 /// Stores two runs and a single message, and plays all lies.
 pub(super) async fn play(run: &Run, admin: &Client) -> Played {
@@ -26,9 +30,9 @@ pub(super) async fn play(run: &Run, admin: &Client) -> Played {
     Box::pin(publish_runs(&writer, &subject)).await?;
     say(diskless(&writer), &subject, "alone").await?;
 
-    let stored = messages(admin, &subject).await?;
+    let stored = fetch_singles(admin, &subject, 0..ENTRIES_MAX).await?;
     let positions: Vec<_> = stored.iter().map(|message| seal_of(message).run.map(|place| place.position)).collect();
-    let expected: Vec<_> = (0..2 * COUNT).map(|number| Some((number % COUNT) as u32)).chain([None]).collect();
+    let expected: Vec<_> = (0..2 * COUNT).map(|number| Some((number % COUNT) as u32)).chain([Some(0)]).collect();
     if positions != expected {
         return Err(Failure(format!("the stored messages have the positions {positions:?}, expected {expected:?}")));
     }
@@ -36,6 +40,7 @@ pub(super) async fn play(run: &Run, admin: &Client) -> Played {
     let scene = Scene { run, admin, subject, stored };
     Box::pin(scene.about_content()).await?;
     Box::pin(scene.about_order()).await?;
+    Box::pin(scene.about_the_record(&writer)).await?;
     Box::pin(scene.after_erasures()).await
 }
 
@@ -58,7 +63,7 @@ struct Scene<'a> {
     run: &'a Run,
     admin: &'a Client,
     subject: Subject,
-    /// The two runs and the single message, as honest nodes show them.
+    /// The two runs and the single message, each in its single form.
     stored: Vec<Received>,
 }
 
@@ -70,9 +75,10 @@ impl Scene<'_> {
     /// Checks that a program reads true messages, each with its own body.
     async fn reads(&self, program: &Sealer, messages: &[Received]) -> Played {
         for message in messages {
-            let expected = message.header("number").unwrap_or("alone");
+            let number = (message.sequence.0 - self.stored[0].sequence.0) as usize;
+            let expected = if number < 2 * COUNT { number.to_string() } else { "alone".into() };
             let found = text(program, message.clone()).await?;
-            if found.as_deref() != Ok(expected) {
+            if found.as_ref() != Ok(&expected) {
                 return Err(Failure(format!("a true message: found {found:?}, expected {expected:?}")));
             }
         }
@@ -110,7 +116,7 @@ impl Scene<'_> {
             ("no place", resealed(target, &SealedBody { run: None, ..seal_of(target) })),
             ("a place in another run", with_place(place_of(foreign))),
             ("a message of another run under this head", with_head),
-            ("a place for a single message", placed),
+            ("a place for a run of one", placed),
         ];
         for (lie, shown) in lies {
             // A program that has read the first message has the head in its cache.
@@ -134,6 +140,14 @@ impl Scene<'_> {
         self.rejects("a message before an earlier one", &self.stored[2..3], early, Refusal::Forked).await
     }
 
+    /// Nodes alter the first record, and a member who has its key forges messages for it.
+    async fn about_the_record(&self, member: &Client) -> Played {
+        let [record, later] = [0, COUNT].map(|at| Record::of(&self.stored[at..at + COUNT]).expect("it is one run"));
+        let count = tell_lies(&diskless(self.admin), &diskless(member), &record, &later).await?;
+        locked(&self.run.fired).insert(RECORD_LIE, count);
+        Ok(())
+    }
+
     /// Erases a middle message of a run, the first one, and the last one, which the next run names.
     async fn after_erasures(&self) -> Played {
         let mut left = self.stored.clone();
@@ -146,7 +160,8 @@ impl Scene<'_> {
             if !shown.iter().map(|message| message.sequence).eq(left.iter().map(|message| message.sequence)) {
                 return Err(Failure(format!("erasing position {position} has left {shown:?}")));
             }
-            for (what, secret) in [("salt", place_of(erased).salt), ("ciphertext", seal_of(erased).attached)] {
+            let RunItem { salt, ciphertext, .. } = item_of(erased);
+            for (what, secret) in [("salt", salt), ("ciphertext", ciphertext)] {
                 if shown.iter().any(|message| message.body.windows(secret.len()).any(|part| part == &secret[..])) {
                     return Err(Failure(format!("nodes still deliver the {what} of the erased position {position}")));
                 }

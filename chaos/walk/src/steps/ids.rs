@@ -8,9 +8,9 @@ use unibus_client::{Comparison, Error, ErrorCode, MessageId, internal};
 use unibus_proto::id::RoomId;
 use unibus_proto::v1::Room;
 
-use super::publish::{file_content, unkeyed_message};
+use super::publish::file_content;
 use crate::coverage::api;
-use crate::model::{Fate, Sent};
+use crate::model::{Fate, Sent, unkeyed_message};
 use crate::route::{Content, Keeping, Place, Role, User};
 use crate::site::now;
 use crate::verdict::{Checked, ensure};

@@ -14,6 +14,7 @@ mod people;
 mod positions;
 mod publish;
 mod read;
+mod records;
 mod rejoin;
 mod requests;
 mod restore;
@@ -64,8 +65,9 @@ impl World {
                 program.publishers.clear();
                 program.states.clear();
             }
+            let has_true_numbers = self.site.liar.lock().has_altered_only_runs;
             for (user, message) in self.journal.lock().seen.drain(..) {
-                self.site.witness.lock().judge_opened(user, &message)?;
+                self.site.witness.lock().judge_opened(user, &message, has_true_numbers)?;
             }
         }
         self.site.liar.lock().end_step();
@@ -96,6 +98,7 @@ impl World {
             }
             Action::ChangeIdWindow { outlasts } => self.change_id_window(outlasts).boxed_local(),
             Action::Extract(protection) => self.extract(user, protection).boxed_local(),
+            Action::Records(protection, cut) => self.records(user, protection, cut).boxed_local(),
             Action::Inspect => self.inspect().boxed_local(),
             Action::BoundedQueue(protection) => self.bounded_queue(user, protection).boxed_local(),
             Action::SlowJobs(mishap) => self.slow_jobs(user, mishap).boxed_local(),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use unibus_client::{Error, ErrorCode, Message, Reason, RoomPublisher};
+use unibus_client::{Error, ErrorCode, Reason, RoomPublisher};
 use unibus_proto::code::Outcome;
 
 use crate::coverage::api;
-use crate::model::{Fate, NUMBER_HEADER, Number, Sent, TTL, body_of};
+use crate::model::{Fate, Number, Sent, TTL, unkeyed_message};
 use crate::route::{Batch, Health, Keeping, Place, Role, User};
 use crate::site::{now, sleep};
 use crate::verdict::{Checked, ensure};
@@ -23,11 +23,6 @@ const LONG_TTL: Duration = Duration::from_secs(86_400);
 
 pub fn file_content(number: Number, bytes: usize) -> Vec<u8> {
     vec![number as u8; bytes]
-}
-
-/// Returns a message without an ordering key, for a delay, which keeps no order.
-pub fn unkeyed_message(number: Number) -> Message {
-    Message::new(body_of(number)).header(NUMBER_HEADER, number.to_string())
 }
 
 impl World {

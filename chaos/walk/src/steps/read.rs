@@ -80,6 +80,8 @@ impl World {
             true => Box::pin(self.read_while_publishing(&bus, place, reading)).await?,
             false => self.site.insist(async || read_all(&bus, place, reading).await).await?,
         };
+        let accepted = read.messages.iter().filter(|(_, refusal)| refusal.is_none());
+        self.journal.lock().seen.extend(accepted.map(|(message, _)| (user, message.clone())));
         self.audit(place).await?;
         self.check_read(user, place, &read, (&before, began))?;
         self.check_complete(place, reading, &read, &before)?;
@@ -126,9 +128,6 @@ impl World {
 
             let is_promised = room.promises(user, sent) && sent.sequence().is_some();
             ensure!(Access, refusal.is_none() || !is_promised, "{refusal:?} for {sent:?}");
-            if refusal.is_none() {
-                self.journal.lock().seen.push((user, message.clone()));
-            }
         }
         Ok(())
     }

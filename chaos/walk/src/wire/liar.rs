@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use prost::encoding::WireType;
 use prost_types::field_descriptor_proto::Type;
-use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse, RunPlace, SealedBody};
+use unibus_proto::v1::{ChallengeResponse, GetDeviceListResponse, RunPlace, SealedBody, SealedRun};
 use unibus_sim_node::sim::hub::Endpoint;
 use unibus_sim_node::sim::random::{Random, hash_bytes, mix};
 
@@ -51,8 +51,10 @@ pub struct Liar {
     pub told: Vec<String>,
     /// A well-signed device list for each user, under a key of the liar.
     pub impostors: BTreeMap<Bytes, GetDeviceListResponse>,
-    /// The number of messages of runs that were altered by [`Tactic::Runs`].
+    /// The number of single messages and records that were altered by [`Tactic::Runs`].
     pub altered_in_runs: usize,
+    /// No lie so far has had another tactic.
+    pub has_altered_only_runs: bool,
     calls: u64,
     random: Random,
     exchanges: Vec<Exchange>,
@@ -94,6 +96,7 @@ impl Liar {
             told: Vec::new(),
             impostors: BTreeMap::new(),
             altered_in_runs: 0,
+            has_altered_only_runs: true,
             calls: 0,
             random: Random::stream(0, "liar", 0),
             exchanges: Vec::new(),
@@ -142,6 +145,7 @@ impl Liar {
 
     pub fn begin(&mut self, lie: Lie) {
         self.lie = Some(lie);
+        self.has_altered_only_runs &= lie.tactic == Tactic::Runs;
         self.calls = 0;
         self.signed_out.clear();
         self.random = Random::stream(lie.seed, "liar", 0);
@@ -253,13 +257,15 @@ impl Liar {
             Tactic::Time if rpc.name == "Challenge" && self.signed_out.contains(&program) => misdate(lie, &answer),
             Tactic::Impostor => self.impersonate(rpc, question, &answer),
             Tactic::Runs => edit(&rpc.response, &answer, &mut |message, field, values| {
-                if message == "StoredMessage"
-                    && field.name == "body"
-                    && let Some(grafted) = values.first().and_then(|body| self.graft(body))
-                {
-                    *values = vec![Value::Bytes(grafted.encode_to_vec().into())];
+                let changed = match (message, field.name.as_str(), values.first()) {
+                    ("StoredMessage", "body", Some(body)) => self.graft(body).map(|it| it.encode_to_vec()),
+                    ("StoredRun", "sealed", Some(record)) => self.rearrange(record).map(|it| it.encode_to_vec()),
+                    _ => None,
+                };
+                if let Some(changed) = changed {
+                    *values = vec![Value::Bytes(changed.into())];
                     self.altered_in_runs += 1;
-                    altered.push("StoredMessage.body".to_owned());
+                    altered.push(format!("{message}.{}", field.name));
                 }
             }),
             Tactic::Rare if !self.is_rare(rpc) => return answer,
@@ -340,6 +346,25 @@ impl Liar {
         })
     }
 
+    /// Changes the messages of most records, but not their number. Returns `None` for a record that stays as it is.
+    fn rearrange(&mut self, record: &Value) -> Option<SealedRun> {
+        let mut run = record_in(record)?;
+        let donors: Vec<_> = self.values.get("sealed")?.iter().filter_map(record_in).collect();
+        let donor = self.random.pick(&donors)?.clone();
+        let donated = self.random.pick(&donor.items)?.clone();
+        let at = self.random.below(run.items.len() as u64) as usize;
+        match self.random.below(8) {
+            0 => run.head = donor.head,
+            1 => run.items.reverse(),
+            2 => run.items.rotate_left(1),
+            3 => run.items[at] = donated,
+            4 => run.items[at].headers = donated.headers,
+            5 => run.items[at].ciphertext.clear(),
+            _ => return None,
+        }
+        Some(run)
+    }
+
     fn alter(&mut self, field: &'static Field, values: &mut Vec<Value>) {
         let at = self.random.below(values.len().max(1) as u64) as usize;
         let other = self.other_value(field, values.get(at));
@@ -387,6 +412,11 @@ fn message_of_run(body: &Value) -> Option<(SealedBody, RunPlace)> {
     let sealed = SealedBody::decode(body.clone()).ok()?;
     let place = sealed.run.clone()?;
     Some((sealed, place))
+}
+
+fn record_in(value: &Value) -> Option<SealedRun> {
+    let Value::Bytes(record) = value else { return None };
+    SealedRun::decode(record.clone()).ok().filter(|run| !run.items.is_empty())
 }
 
 /// A challenge with a false time, whose error is the same for all calls of a lie.

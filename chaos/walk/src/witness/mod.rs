@@ -22,7 +22,7 @@ use unibus_proto::v1::{
 };
 use unibus_sim_node::sim::random::hash_bytes;
 
-use crate::model::Number;
+use crate::model::{CANARY, Number};
 use crate::route::Place;
 use crate::site::now;
 use crate::verdict::{Broken, Checked, ensure};
@@ -152,8 +152,10 @@ pub struct Witness {
     /// The subject that each message was written for.
     pub addressed: BTreeMap<Number, Place>,
     pub was_restored: bool,
-    /// The messages that were sent in a run.
+    /// The messages that were sent in a run of several.
     pub in_runs: BTreeSet<Number>,
+    /// The messages that were sent encrypted, each with the numbers that it has had under its producers.
+    sealed: BTreeMap<Number, BTreeSet<u64>>,
     /// The messages that were sent as plaintext. A lie can make a message with an id go both ways.
     in_plaintext: BTreeSet<Number>,
     /// The keys that each user has had, the newest last.
@@ -273,6 +275,8 @@ impl Witness {
 
     fn judge(&mut self, sender: Sender, rpc: &'static Rpc, request: &Bytes) -> Checked {
         self.count(sender, rpc, request)?;
+        let has_canary = request.windows(CANARY.len()).any(|part| part == CANARY.as_bytes());
+        ensure!(Secret, !has_canary, "has sent a text of an encrypted room in {request:?}");
         let mut documents = Vec::new();
         let mut records = Vec::new();
         visit(&rpc.request, request, &mut |field, value| match (field.type_name.as_str(), value) {

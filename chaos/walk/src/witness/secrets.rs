@@ -4,10 +4,12 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use prost::Message;
+use unibus_proto::envelope::is_readable;
+use unibus_proto::run::split_records;
 use unibus_proto::subject::SubjectFilter;
 use unibus_proto::v1::{
-    AddWrapsRequest, Header, PublishRequest, PutKeyringRequest, SealedBody, SendMailRequest, Wrap, WriteStateRequest,
-    room_ref,
+    AddWrapsRequest, Header, MessageId, PublishRequest, PutKeyringRequest, SealedBody, SendMailRequest, Wrap,
+    WriteStateRequest, room_ref,
 };
 
 use super::{Hash, Member, Room, Roster, Sender, Wish, Witness};
@@ -21,6 +23,19 @@ fn number_in(headers: &[Header]) -> Option<Number> {
     headers.iter().find(|header| header.name == NUMBER_HEADER)?.value.parse().ok()
 }
 
+/// Checks that nodes get the id and the headers of encrypted content only as hashes, except for the readable headers.
+fn check_hashed(id: Option<&MessageId>, headers: &[Header]) -> Checked {
+    let is_hash = |text: &str, digits: usize| text.len() == digits && text.bytes().all(|it| it.is_ascii_hexdigit());
+    let are_hashed = headers.iter().all(|header| is_readable(header) || is_hash(&header.value, 16));
+    ensure!(Secret, are_hashed, "has sent the headers {headers:?} beside encrypted content");
+    ensure!(
+        Secret,
+        id.is_none_or(|id| id.texts().all(|text| is_hash(text, 32))),
+        "has sent {id:?} beside encrypted content"
+    );
+    Ok(())
+}
+
 impl Sender {
     /// Returns whether the program uses only the rooms of entitled creators, whatever the nodes say.
     fn needs_entitled_creators(self) -> bool {
@@ -30,14 +45,22 @@ impl Sender {
 
 impl Witness {
     pub(super) fn judge_messages(&mut self, sender: Sender, request: &PublishRequest) -> Checked {
+        let singles = split_records(request.messages.clone());
+        ensure!(Runs, singles.is_ok(), "has sent a record that nodes refuse: {singles:?}");
+        let singles = singles.unwrap_or_default();
+        let messages = singles.iter().zip(&request.messages).zip(request.first_number..);
+
         // The parts of a file are encrypted in every room. Their key is in the message that names them. An empty
         // message only asks for a producer's next number.
-        for message in request.messages.iter().filter(|message| !message.part && !message.body.is_empty()) {
+        for ((message, sent), sent_as) in messages.filter(|((it, _), _)| !it.part && !it.body.is_empty()) {
             let sealed = SealedBody::decode(message.body.clone()).ok().filter(|sealed| sealed.session_id.len() == 32);
             let misled = || self.misled_subject(sender, &request.room_id).filter(|_| sealed.is_none());
             let subject = self.subject_in(&message.headers).or_else(misled);
             self.judge_content(sender, subject, &request.room_id, sealed.is_some())?;
-            self.judge_sealing(number_in(&message.headers), sealed.as_ref())?;
+            self.judge_sealing(number_in(&message.headers), sent_as, sealed.as_ref())?;
+            if sealed.is_some() {
+                check_hashed(sent.id.as_deref(), &message.headers)?;
+            }
             // A message of an earlier step may be sent again as it was sealed then.
             if let Some(sealed) = sealed.filter(|_| number_in(&message.headers) > Some(self.earlier_messages)) {
                 self.check_readers(sender, &sealed.keyring_id)?;
@@ -58,6 +81,10 @@ impl Witness {
         ensure!(Asked, wished.is_some(), "has written {} for {:?}", request.name, self.wishes);
         if terms.timetable.is_some() && !content.signature.is_empty() {
             self.judge_time("a schedule", terms.signed_ms)?;
+        }
+        if !terms.keyring_id.is_empty() {
+            ensure!(Secret, terms.id.is_empty(), "has sent the id {:?} of an encrypted schedule", terms.id);
+            check_hashed(None, &terms.headers)?;
         }
         self.check_readers(sender, &terms.keyring_id)?;
         let subject = self.subject_in(&terms.headers).or(wished.flatten());

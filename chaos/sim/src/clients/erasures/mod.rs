@@ -1,9 +1,12 @@
 //! A client that mixes messages which stay with messages that it erases, purges or lets expire. It has the nodes wipe
 //! them, reads the room through each node, and searches the disks of those that report the wipe as complete.
 
+mod records;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft_rt::{AsyncRuntime, Instant};
 use unibus_client::{Client, Error, ErrorCode, Publisher, PurgeBefore};
 use unibus_proto::id::NodeId;
@@ -17,6 +20,7 @@ use unibus_sim_node::sim::random::Random;
 use unibus_sim_node::sim::runtime::SimRuntime;
 use unibus_sim_node::sim::timer::SimInstant;
 
+use self::records::Records;
 use crate::run::{Run, liveness};
 
 /// Longest pause between two rounds, in milliseconds.
@@ -50,12 +54,17 @@ struct Eraser {
     random: Random,
     /// Number of bodies so far, which makes each unique.
     bodies: u64,
+    records: Records,
 }
 
 impl Eraser {
     async fn work(mut self) {
         while !self.run.load().stopped() {
-            if self.round(ROUND_PATIENCE).await.is_err() {
+            let round = match self.random.below(2) {
+                0 => self.round(ROUND_PATIENCE).await,
+                _ => Box::pin(self.round_in_records(ROUND_PATIENCE)).await,
+            };
+            if round.is_err() {
                 SimRuntime::sleep(POLL).await;
             }
             SimRuntime::sleep(Duration::from_millis(self.random.below(ROUND_PAUSE_MS_MAX))).await;
@@ -82,7 +91,7 @@ impl Eraser {
         let node = self.random.below(self.pinned.len() as u64) as usize;
         // A fault may have stopped the chosen node, so a read that gets no answer is no failure.
         SimRuntime::timeout(ROUND_PATIENCE, self.read(node)).await.ok();
-        self.follow(wipe, &secret, patience).await
+        self.follow(wipe, &[(secret.clone(), secret.into())], patience).await
     }
 
     fn body(&mut self, kind: &str) -> String {
@@ -146,12 +155,19 @@ impl Eraser {
                 }
             }
         }
-        self.run.recorder.history().erasures.readings.push(Reading { node: format!("n{id}"), asked, end, messages });
+        self.run.recorder.history().erasures.readings.push(Reading {
+            node: format!("n{id}"),
+            asked,
+            start: 0,
+            end,
+            messages,
+        });
         Ok(())
     }
 
-    /// Searches the disk of each node as soon as it has completed a wipe. Returns true if all have in time.
-    async fn follow(&self, wipe: Wipe, secret: &str, patience: Duration) -> Result<bool, Error> {
+    /// Searches the disk of each node for the described `secrets` as soon as it has completed a wipe. Returns true if all
+    /// have in time.
+    async fn follow(&self, wipe: Wipe, secrets: &[(String, Bytes)], patience: Duration) -> Result<bool, Error> {
         let cluster = &self.run.cluster;
         let mut left: BTreeSet<NodeId> = cluster.ids().into_iter().collect();
         let began = SimInstant::now();
@@ -166,9 +182,12 @@ impl Eraser {
                     continue;
                 }
                 left.remove(&id);
-                let files = cluster.disk(id).map(|disk| disk.files_with(secret.as_bytes())).unwrap_or_default();
-                let remains = files.into_iter().map(|file| Remains { node: node.clone(), file, body: secret.into() });
-                self.run.recorder.history().erasures.remains.extend(remains);
+                for (body, secret) in secrets {
+                    let files = cluster.disk(id).map(|disk| disk.files_with(secret)).unwrap_or_default();
+                    let remains =
+                        files.into_iter().map(|file| Remains { node: node.clone(), file, body: body.clone() });
+                    self.run.recorder.history().erasures.remains.extend(remains);
+                }
             }
         }
         Ok(left.is_empty())
@@ -182,7 +201,8 @@ impl Run {
             pinned.push((id, self.client_of(Some(format!("n{id}"))).await));
         }
         let random = Random::stream(plan.seed, "erasures", number);
-        Eraser { run: self.clone(), client: self.client().await, pinned, random, bodies: number << 20 }
+        let client = self.client().await;
+        Eraser { run: self.clone(), records: Records::new(&client), client, pinned, random, bodies: number << 20 }
     }
 
     /// Starts the client that deletes, if the plan has one.
@@ -193,18 +213,21 @@ impl Run {
         }
     }
 
-    /// Checks that a healed cluster completes a wipe on every node, and reads the kept room through each.
+    /// Checks that a healed cluster completes a wipe on every node, and reads the rooms through each.
     pub(crate) async fn drain_erasures(&self, plan: &Plan) -> Result<(), Violation> {
         if !plan.erasures {
             return Ok(());
         }
         let mut eraser = self.eraser(plan, 1).await;
         let failed = |error: Error| liveness(format!("erasures in a healed cluster: {error}"));
-        if !eraser.round(PATIENCE).await.map_err(failed)? {
+        if !eraser.round(PATIENCE).await.map_err(failed)?
+            || !Box::pin(eraser.round_in_records(PATIENCE)).await.map_err(failed)?
+        {
             return Err(liveness(format!("a wipe is not complete on every node after {PATIENCE:?}")));
         }
         for node in 0..eraser.pinned.len() {
             eraser.read(node).await.map_err(failed)?;
+            Box::pin(eraser.read_records(node)).await.map_err(failed)?;
         }
         Ok(())
     }
