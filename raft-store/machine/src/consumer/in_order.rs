@@ -6,6 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use unibus_proto::log::EntryKeys;
 use unibus_proto::row::UnackedRun;
+use unibus_proto::signed::sha256;
+use unibus_proto::v1::Header;
+
+/// Returns a hash of the value of `header` among a job's headers as nodes see them; 0 if it is missing.
+pub fn ordering_key_hash(headers: &[Header], header: &str) -> u64 {
+    // The gate, like HTTP/2, writes the names of headers in lower case.
+    let similar = || headers.iter().find(|found| found.name.eq_ignore_ascii_case(header));
+    let value = headers.iter().find(|found| found.name == header).or_else(similar);
+    value.map_or(0, |found| {
+        let hash = sha256(found.value.as_bytes());
+        u64::from_le_bytes(*hash.first_chunk().expect("32 bytes")).max(1)
+    })
+}
 
 /// Selects from a consumer's unacknowledged entries those that may be delivered again: the first entry of each ordering
 /// key, and all entries without a key. The `due_ms` of each is the earliest log time of its delivery.

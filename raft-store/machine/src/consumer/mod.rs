@@ -18,7 +18,7 @@ mod dead;
 pub(crate) mod deleted;
 mod due;
 pub(crate) mod filter;
-mod in_order;
+pub(crate) mod in_order;
 mod lease;
 mod names;
 mod overflow;

@@ -1,12 +1,11 @@
 //! Reads the ordering keys of messages, for consumers that have a key header. The state machine cannot see headers, so
 //! the node that proposes a fetch reads them and includes their hashes in the command.
 
+use unibus_machine::ordering_key_hash;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ConsumerName, Handle};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::log::EntryKeys;
-use unibus_proto::signed::sha256;
-use unibus_proto::v1::Header;
 use unibus_raft_store::Runs;
 use unibus_raft_store::env::Env;
 
@@ -42,15 +41,4 @@ impl<E: Env> Service<E> {
         }
         Ok(Some(EntryKeys { header, first_sequence, hashes }))
     }
-}
-
-/// Returns a hash of the value of `header` among a job's headers; 0 if it is missing.
-fn ordering_key_hash(headers: &[Header], header: &str) -> u64 {
-    // The gate, like HTTP/2, writes the names of headers in lower case.
-    let similar = || headers.iter().find(|found| found.name.eq_ignore_ascii_case(header));
-    let value = headers.iter().find(|found| found.name == header).or_else(similar);
-    value.map_or(0, |found| {
-        let hash = sha256(found.value.as_bytes());
-        u64::from_le_bytes(*hash.first_chunk().expect("32 bytes")).max(1)
-    })
 }

@@ -83,6 +83,13 @@ impl VerifiedRoom {
         Ok(entries)
     }
 
+    /// Gives the room `copy` the naming key of this room, which has the id `original`. Returns false if this device cannot
+    /// open that key, or if the copy has another one.
+    pub async fn copy_naming_key(&self, original: RoomId, copy: RoomId) -> Result<bool> {
+        let source = self.saved.keys();
+        Box::pin(self.live.keys().copy_naming_key(&source, original, copy)).await.during("copy the naming key")
+    }
+
     /// Returns a reader for one pass over the room's messages.
     pub fn reader(&self) -> SavedReader {
         SavedReader {

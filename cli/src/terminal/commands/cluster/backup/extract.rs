@@ -1,9 +1,9 @@
 //! The command `backup extract`, which copies one room of a backup into a new room of a running cluster.
 //!
 //! The nodes record how far the copy has come, and keep other publishers waiting until it is complete, so a repeated
-//! command continues it. Programs may be waiting for the room, so the order matters: the paused consumers and the keys,
-//! then the messages with the changes of members between them, the message ids, the consumers' positions, the limits, and
-//! last the schedules.
+//! command continues it. Programs may be waiting for the room, so the order matters: the naming key, the paused consumers
+//! and the keys, then the messages with the changes of members between them, the message ids, the consumers' positions, the
+//! limits, and last the schedules.
 
 use std::time::Duration;
 
@@ -16,8 +16,9 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::{RoomCopy, RoomPolicy, RoomRetention, RoomRole, UserRole};
+use unibus_proto::v1::{RoomCopy, RoomPolicy, RoomRetention, RoomRole, RosterEvent, UserRole};
 
+use super::consumers::FilledRoom;
 use super::copier::{self, Copier};
 use super::decryption::VerifiedRoom;
 use super::members::{self, Members};
@@ -209,6 +210,7 @@ impl<'a> Plan<'a> {
         }
         if original.encrypt {
             settings = settings.keyrings(row.keyrings);
+            settings.has_readable_ids = self.saved.has_readable_ids();
         }
         if self.with_members && self.verified.as_ref().is_some_and(|verified| verified.takes_guests) && row.keyrings {
             settings = settings.guests(true);
@@ -269,8 +271,8 @@ impl<'a> Plan<'a> {
         }
 
         // The spare admin's event may share sequence 0 with the creation.
-        let second = client.roster(id, 1).await.during(step)?;
-        let shares_sequence = second.first().is_some_and(|entry| entry.sequence == 0);
+        let roster = client.roster(id, 0).await.during(step)?;
+        let shares_sequence = roster.get(1).is_some_and(|entry| entry.sequence == 0);
         if there.head + u64::from(shares_sequence) > there.roster_height {
             return Err(conflict_error(new, "other messages"));
         }
@@ -279,6 +281,10 @@ impl<'a> Plan<'a> {
         let is_expected = |user: &String| user == client.identity().handle.as_str() || first.members.contains(user);
         if !members.iter().all(|member| is_expected(&member.user)) {
             return Err(conflict_error(new, "a room with other members"));
+        }
+        let creation = roster.first().and_then(|entry| entry.event.as_ref()?.decode_unverified::<RosterEvent>().ok());
+        if wanted.has_readable_ids && creation.is_some_and(|creation| creation.hides_ids) {
+            return Err(conflict_error(new, "a room that cannot take the message ids of an earlier version"));
         }
         if found.retention.unwrap_or_default() != wanted.policy.retention.unwrap_or_default()
             || there.guests != wanted.guests.unwrap_or_default()
@@ -302,6 +308,7 @@ impl<'a> Plan<'a> {
         if self.verified.is_some() && self.is_comeback {
             Box::pin(members::vouch_for_copy(client, new, id, out)).await?;
         }
+        let keeps_ids = self.copy_naming_key(id, omissions).await?;
         let held = match self.args.messages_only {
             true => Vec::new(),
             false => consumers::create_paused(client, &self.saved, id, copy.copied_to == 0, omissions).await?,
@@ -323,8 +330,13 @@ impl<'a> Plan<'a> {
         let is_queue = self.is_comeback && self.saved.was_ever_queue();
         copied.record_omissions(!is_queue || !held.is_empty(), omissions);
 
-        let ids = ids::restore(client, id, &self.saved.ids, &copied.places, &self.survey.unreadable).await?;
-        consumers::restore_positions(client, id, &held, &copied.places).await?;
+        let ids = match keeps_ids {
+            true => ids::restore(client, id, &self.saved.ids, &copied.places, &self.survey.unreadable).await?,
+            false => 0,
+        };
+        let is_encrypted = self.saved.row.policy.is_some_and(|policy| policy.encrypt);
+        let filled = FilledRoom { client, id, subject: new, is_encrypted, places: &copied.places };
+        filled.restore_positions(&held, &self.survey.reasons).await?;
         let floor = self.restore_limits(client, id).await.during(format!("set the limits of {new}"))?;
         if !is_queue && self.retention().is_some_and(|limits| limits.max_bytes > 0 || limits.max_messages > 0) {
             let why = "that the room's limits have deleted, because a copy is larger than its original";
@@ -335,6 +347,18 @@ impl<'a> Plan<'a> {
 
         let copier::Copied { stored, known, .. } = copied;
         Ok(Counts { stored, known, ids, keys, schedules, consumers: held.len() as u64 })
+    }
+
+    /// Gives the copy `id` the original's naming key, and returns whether any of the original's ids can count there.
+    async fn copy_naming_key(&self, id: RoomId, omissions: &mut Omissions) -> Result<bool> {
+        // A shared key lets the members of each room test guesses of ids in the other, so it is copied only if ids need it.
+        let Some(verified) = self.verified.as_ref().filter(|_| self.saved.has_keyed_ids()) else { return Ok(true) };
+        if verified.copy_naming_key(self.saved.id, id).await? {
+            return Ok(true);
+        }
+        let why = "that this device cannot open or the copy cannot take, so a repeated message id is stored again";
+        omissions.count("naming key", why, 1);
+        Ok(self.saved.has_readable_ids())
     }
 
     /// Sets the limits that [`first_settings`](Self::first_settings) has put off, and returns the room's floor.

@@ -24,6 +24,13 @@ pub struct SavedIds {
     pub expired_ms: u64,
 }
 
+impl SavedIds {
+    /// Returns the ids that are still within the room's id window.
+    pub fn remembered(&self) -> impl Iterator<Item = RememberedId> {
+        self.machine.remembered_ids(self.room).filter(|id| id.stored_ms > self.expired_ms)
+    }
+}
+
 /// Restores `ids` in the room `copy`, and returns their number. The id of an `unreadable` message is left out, so that
 /// its sender can publish it again.
 pub async fn restore(
@@ -33,10 +40,10 @@ pub async fn restore(
     places: &Places,
     unreadable: &BTreeSet<u64>,
 ) -> Result<u64> {
-    let mut remembered = ids.machine.remembered_ids(ids.room);
+    let mut remembered = ids.remembered();
     let mut count = 0;
     loop {
-        let is_wanted = |id: &RememberedId| id.stored_ms > ids.expired_ms && !unreadable.contains(&id.row.sequence);
+        let is_wanted = |id: &RememberedId| !unreadable.contains(&id.row.sequence);
         let translate = |id: RememberedId| SavedId {
             hash: Bytes::copy_from_slice(&id.hash),
             record: translate_row(id.row, places).encode_to_vec().into(),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use prost::Message;
+use prost::{DecodeError, Message};
 use unibus_client::Received;
 use unibus_host::backup::{BackupDir, BackupError, cluster_of};
 use unibus_host::files::Identity;
@@ -26,8 +26,8 @@ use unibus_proto::stored::footer::{Summary, TRAILER_BYTES};
 use unibus_proto::stored::{FileOwner, manifest, rows, segment};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{
-    BackupRecord, Delivery, Keyring, RoomMember, RosterEntry, RosterEvent, SavedConsumer, StateEntry, StoredMessage,
-    delivery::Entry,
+    BackupRecord, Delivery, Keyring, RoomMember, RosterEntry, RosterEvent, SavedConsumer, StateEntry, StateKind,
+    StoredMessage, delivery::Entry,
 };
 
 use super::PROGRESS_INTERVAL;
@@ -105,7 +105,7 @@ pub struct Timeline {
 pub struct Cursor {
     /// Index of the segment file among those of the room.
     pub file: usize,
-    /// Offset of the entry's record in that file, in bytes.
+    /// Offset of the entry's record in that file, in bytes. The messages of a run share one record.
     pub offset: u64,
     pub sequence: u64,
 }
@@ -176,27 +176,53 @@ impl SavedRoom {
         LiveEntries { stored: self.timeline.entries(), now_ms: self.now_ms, erased: 0 }
     }
 
-    /// Converts a stored message to the form in which a subscription would have received it from a node.
+    /// Converts one of the room's messages with [`to_received`].
     pub fn to_received(&self, sequence: u64, time_ms: u64, message: StoredMessage) -> Result<Received> {
-        let invalid = |error: InvalidId| Failure::local(format!("sequence {sequence}: {error}"));
-        Ok(Received {
-            room_id: self.id,
-            subject: self.row.subject.as_str().into(),
-            sequence: Sequence(sequence),
-            ephemeral: false,
-            time_ms,
-            user: message.user.into(),
-            device: DeviceId::from_bytes(&message.device_id).map_err(invalid)?,
-            producer: ProducerId::from_bytes(&message.producer_id).map_err(invalid)?,
-            number: message.number,
-            headers: message.headers,
-            body: message.body,
-            loaded_file: None,
-            id: Some(message.id).filter(|id| !id.is_empty()),
-            seal: Default::default(),
-            restores_sender: message.original.is_some_and(|original| original.restores_sender),
-        })
+        to_received((self.id, &self.row.subject), sequence, time_ms, message)
     }
+
+    /// Returns whether the room is encrypted, and may still remember ids that were stored readable.
+    pub fn has_readable_ids(&self) -> bool {
+        let row = &self.row;
+        let has_only_readable = row.envelopes_from.is_none() && row.naming_keyring.is_empty();
+        row.policy.is_some_and(|policy| policy.encrypt)
+            && (has_only_readable || self.now_ms < row.readable_ids_until_ms)
+            && self.ids.remembered().next().is_some()
+    }
+
+    /// Returns whether the room may still remember ids that were hashed under its naming key. A delayed message keeps its
+    /// id in its name for as long as it waits.
+    pub fn has_keyed_ids(&self) -> bool {
+        let has_schedules = self.state.iter().any(|entry| entry.kind() == StateKind::Schedule);
+        self.row.named_ids_ms > self.ids.expired_ms || (self.row.named_ids_ms > 0 && has_schedules)
+    }
+}
+
+/// Converts a stored message to the form in which a subscription would have received it from a node.
+pub fn to_received(
+    (room_id, subject): (RoomId, &str),
+    sequence: u64,
+    time_ms: u64,
+    message: StoredMessage,
+) -> Result<Received> {
+    let invalid = |error: InvalidId| Failure::local(format!("sequence {sequence}: {error}"));
+    Ok(Received {
+        room_id,
+        subject: subject.into(),
+        sequence: Sequence(sequence),
+        ephemeral: false,
+        time_ms,
+        user: message.user.into(),
+        device: DeviceId::from_bytes(&message.device_id).map_err(invalid)?,
+        producer: ProducerId::from_bytes(&message.producer_id).map_err(invalid)?,
+        number: message.number,
+        headers: message.headers,
+        body: message.body,
+        loaded_file: None,
+        id: Some(message.id).filter(|id| !id.is_empty()),
+        seal: Default::default(),
+        restores_sender: message.original.is_some_and(|original| original.restores_sender),
+    })
 }
 
 fn decode_roster(entries: &[RosterEntry]) -> Result<Vec<(u64, RosterEvent)>> {
@@ -216,7 +242,7 @@ impl Timeline {
 
     /// Returns a reader of the entries, starting at one that was read before.
     pub fn entries_at(&self, cursor: Cursor) -> Entries<'_> {
-        Entries { room: self, next: cursor, reading: None }
+        Entries { room: self, next: cursor, reading: None, unread: Vec::new().into_iter() }
     }
 
     /// Returns the first sequence at or after `sequence` whose entry is not deleted.
@@ -531,6 +557,8 @@ pub struct Entries<'a> {
     /// that the backup is damaged.
     next: Cursor,
     reading: Option<SegmentReader<'a>>,
+    /// The entries of the record at `next` that were not returned yet.
+    unread: std::vec::IntoIter<StoredDelivery>,
 }
 
 /// An iterator over the messages and parts of a saved room that a reader would still get.
@@ -584,13 +612,33 @@ impl LiveEntries<'_> {
 }
 
 impl Entries<'_> {
-    /// Returns the next entry as it is stored, with its place, even if it was erased or has expired.
+    /// Returns the next entry with its place, even if it was erased or has expired. Each message of a run is an entry of
+    /// its own.
     pub fn read_stored(&mut self) -> Result<Option<(Cursor, StoredDelivery)>> {
+        if self.unread.as_slice().is_empty() {
+            self.unread = self.read_record()?.into_iter();
+        }
+        let Some(entry) = self.unread.next() else { return self.check_end().map(|()| None) };
+
+        let cursor = self.next;
+        let sequence = entry.sequence.0;
+        if sequence != cursor.sequence {
+            let expected = format!("sequence {}", cursor.sequence);
+            let path = &self.room.files[cursor.file].path;
+            return Err(damaged_file_error(path, format!("sequence {sequence}"), &expected));
+        }
+        self.next.sequence = self.room.first_stored_from(sequence + 1);
+        Ok(Some((cursor, entry)))
+    }
+
+    /// Moves to the next record that has entries of the room which are not deleted, and returns those. The result is empty
+    /// at the end of the files.
+    fn read_record(&mut self) -> Result<Vec<StoredDelivery>> {
         let room = self.room;
         let (owner, id, floor) = (room.owner, room.id, room.row.floor);
         loop {
             let Some(reading) = &mut self.reading else {
-                let Some(from) = room.files.get(self.next.file) else { return self.check_end().map(|()| None) };
+                let Some(from) = room.files.get(self.next.file) else { return Ok(Vec::new()) };
                 let file = File::open(&from.path)?;
                 self.reading = Some(SegmentReader { from, file, buffer: Bytes::new(), offset: self.next.offset });
                 continue;
@@ -605,19 +653,19 @@ impl Entries<'_> {
                 }
                 continue;
             };
-            let cursor = Cursor { offset: reading.offset, ..self.next };
+            self.next.offset = reading.offset;
             reading.offset += record.size;
             reading.buffer = reading.buffer.slice(record.size as usize..);
-            let sequence = record.delivery.sequence.0;
-            if record.room != id || sequence < floor || self.room.first_stored_from(sequence) != sequence {
+            let all = record.delivery.sequences();
+            let first = room.first_stored_from(all.start.max(floor));
+            if record.room != id || first >= all.end {
                 continue;
             }
-            if sequence != cursor.sequence {
-                let (found, expected) = (format!("sequence {sequence}"), format!("sequence {}", cursor.sequence));
-                return Err(damaged_file_error(&reading.from.path, found, &expected));
-            }
-            self.next.sequence = room.first_stored_from(sequence + 1);
-            return Ok(Some((cursor, record.delivery)));
+
+            let undecodable = |error: DecodeError| damaged_file_error(&reading.from.path, error.to_string(), "a run");
+            let mut entries = record.delivery.split(first..all.end).map_err(undecodable)?;
+            entries.retain(|entry| room.first_stored_from(entry.sequence.0) == entry.sequence.0);
+            return Ok(entries);
         }
     }
 

@@ -7,6 +7,7 @@ use unibus_client::{Error, Received};
 use unibus_proto::id::Handle;
 use unibus_proto::v1::delivery::Entry;
 
+use super::consumers::SavedReasons;
 use super::decryption::{Batch, SavedReader};
 use super::saved_files::SavedFiles;
 use super::saved_room::SavedRoom;
@@ -19,6 +20,7 @@ pub struct Survey {
     /// Sequences of the messages that this device cannot decrypt or verify.
     pub unreadable: BTreeSet<u64>,
     pub files: SavedFiles,
+    pub reasons: SavedReasons,
     /// Sequence of the first message or part, or the end of the room if there is none.
     pub first: u64,
     /// Number of readable messages.
@@ -37,7 +39,8 @@ impl Survey {
         caller: &Handle,
         skips_unreadable: bool,
     ) -> Result<Self> {
-        let mut survey = Self { first: saved.row.next_sequence, ..Self::default() };
+        let reasons = SavedReasons::of(&saved.consumers);
+        let mut survey = Self { first: saved.row.next_sequence, reasons, ..Self::default() };
         let mut first_failure = None;
         let mut batch = Batch::default();
         let mut entries = saved.entries();
@@ -80,6 +83,7 @@ impl Survey {
     fn add_readable(&mut self, message: &Received, caller: &Handle) {
         self.messages += 1;
         self.messages_of_others += u64::from(*message.user != *caller.as_str());
+        self.reasons.open(message);
         if let Some(blob) = message.blob() {
             self.files.add_message(message.sequence.0, &blob.parts);
         }

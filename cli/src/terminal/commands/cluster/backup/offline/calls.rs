@@ -103,6 +103,11 @@ impl BackupContents {
             }
             "AccessService/ReadAccess" => encode(self.read_access(&decode(request)?)),
             "KeyringService/GetKeyring" => encode(self.keyring(decode(request)?)?),
+            "KeyringService/GetNamingKey" => {
+                let room = self.room(decode::<v1::GetNamingKeyRequest>(request)?.room)?;
+                let keyring = room.row.naming_keyring[..].try_into().ok().and_then(|id| self.stored_keyring(room, &id));
+                encode(v1::GetNamingKeyResponse { keyring, ..v1::GetNamingKeyResponse::default() })
+            }
             "RestoreService/ListRestores" => encode(v1::ListRestoresResponse {
                 history: self.meta.restored_ms(),
                 notices: self.meta.restore_notices(),
@@ -197,14 +202,17 @@ impl BackupContents {
             return Ok(v1::GetKeyringResponse::default());
         };
         let session = <[u8; 32]>::try_from(&request.session_id[..]).ok();
-        let mut keyring = shard.keyring(room.id, &id, &self.readers);
-        if let (Some(keyring), Some(later)) = (&mut keyring, self.later_wraps.get(&id)) {
-            keyring.wraps.extend_from_slice(later);
-        }
         Ok(v1::GetKeyringResponse {
-            keyring,
+            keyring: self.stored_keyring(room, &id),
             ticket: session.and_then(|session| shard.ticket(room.id, &id, &session)).unwrap_or_default(),
         })
+    }
+
+    /// Returns a keyring with the reader's wraps, including those from after the backup.
+    fn stored_keyring(&self, room: &LoadedRoom, id: &[u8; 32]) -> Option<v1::StoredKeyring> {
+        let mut keyring = self.shard(room).keyring(room.id, id, &self.readers)?;
+        keyring.wraps.extend(self.later_wraps.get(id).into_iter().flatten().cloned());
+        Some(keyring)
     }
 
     fn find_cut(&self, request: v1::FindCutRequest) -> Result<v1::FindCutResponse> {
