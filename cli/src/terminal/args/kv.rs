@@ -170,7 +170,8 @@ pub enum KvCommand {
     },
     /// Sends the decryption keys for a room's values to those devices of the room's members that lack them
     ///
-    /// Run it on a device that can read the values, if another device reports KEY_PENDING.
+    /// Run it on a device that can read the values, if another device reports KEY_PENDING. It also sends the key with which
+    /// publishers hash message ids and headers, which forward-secret rooms have too.
     #[command(
         before_help = "Examples:\n  unibusctl kv share shop.config",
         after_help = "Next: unibusctl kv get SUBJECT KEY, on the other device"

@@ -216,6 +216,6 @@ async fn share_encryption_keys(state: &RoomState, out: Output) -> Result<()> {
         let failure = Failure { retry: "after_repair", ..Failure::named("KEY_PENDING", why) };
         return Err(failure.during(step).partly().remedy("ask a member who can read all values to run this command"));
     }
-    let text = || format!("the members of {subject} have the encryption keys of its values and schedules");
+    let text = || format!("the members of {subject} have the encryption keys of its values, schedules and message ids");
     out.json_or_text("keys_shared", || json!({ "subject": subject }), text)
 }
