@@ -8,6 +8,7 @@ mod deletion;
 mod dev;
 mod ended_keys;
 mod first_steps;
+mod formats;
 #[path = "../../client/host/tests/forms/mod.rs"]
 mod forms;
 mod gate;

@@ -242,6 +242,32 @@ fn a_device_that_returns_after_the_opening_repeats_its_own_removal() {
 }
 
 #[test]
+fn members_and_devices_that_the_opening_adds_again_get_the_naming_keys() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl room create letters --forward-secret");
+    site.home.ok("unibusctl pub cards first --id 17 && unibusctl pub letters first --id 17");
+    site.home.ok(
+        "unibusctl pub cards shared --id 18 --id-scope room && unibusctl pub letters shared --id 18 --id-scope room",
+    );
+    site.home.ok("unibusctl backup create saved && unibusctl device add --out laptop.identity");
+    let bob = site.add_person("bob");
+    site.home.ok("unibusctl room member add letters bob");
+
+    site.restore_and_open();
+
+    let laptop = "unibusctl --profile laptop";
+    let node = "$(unibusctl profile show --json | grep -o '127[^\"]*' | head -n1)";
+    site.home.ok(&format!(
+        "unibusctl profile add laptop --identity laptop.identity --ca plan/n1/client-ca.crt --node {node}"
+    ));
+    for room in ["cards", "letters"] {
+        site.home.ok(&format!("{laptop} pub {room} first --id 17"));
+        bob.ok(&format!("unibusctl pub {room} shared --id 18 --id-scope room"));
+        assert_eq!(site.home.read(room), "firstshared", "{room}");
+    }
+}
+
+#[test]
 fn a_running_program_repeats_its_lost_removal_once_a_fault_has_passed() {
     let mut site = Site::install();
     let bob = site.add_person("bob");

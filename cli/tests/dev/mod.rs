@@ -93,7 +93,7 @@ impl Dev {
 
     /// Raises the feature level, which a new cluster does by itself only after two seconds. A request about a consumer
     /// over a filter raises the level at once.
-    fn enable_features(&self) {
+    pub fn enable_features(&self) {
         self.ok("unibusctl consumer put 'none.>' none && unibusctl consumer remove 'none.>' none");
     }
 

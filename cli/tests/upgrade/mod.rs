@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::dev::{Home, NodeProcess};
 
-const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.4.0.tar.gz");
+pub const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/upgrade/0.4.0.tar.gz");
 /// The encrypted rooms of the service `web`, each with the message `before`.
 const ROOMS: [&str; 5] = ["team", "of.bob", "of.gone", "of.rekeyed", "of.laptop"];
 /// Defines `bob` and `web`, which run `unibusctl` as these users. The service has no disk, and its bundle has no root.
@@ -146,7 +146,7 @@ fn a_backup_from_before_the_root_is_read_and_extracted_after_it() {
     let made = old.init("");
     assert_eq!(made["certified"], json!(["bob", "rekeyed", "web"]));
     assert_eq!(made["certified_rooms"], json!(["of.bob", "of.gone", "of.rekeyed", "plain"]));
-    assert_eq!(made["rooms"], json!(["of.laptop", "team"]));
+    assert_eq!(made["rooms"], json!(["of.laptop", "orders", "team"]));
 
     assert_eq!(old.ok("unibusctl kv get team code --backup saved"), "4711");
     old.ok("bob backup extract saved of.gone --as copy");
