@@ -147,9 +147,6 @@ pub const RESTORE_LEFT_OPEN: &str = "restore-left-open";
 /// Planted bug: gives a barred member the role that the restored roster states.
 pub const BAR_IGNORED: &str = "bar-ignored";
 
-/// Planted bug: keeps the open invitations when a restored cluster is opened.
-pub const INVITATION_SURVIVES_RESTORE: &str = "invitation-survives-restore";
-
 /// Planted bug: stores an entry of the access log that revokes a user, but leaves that user active on the nodes.
 pub const REVOCATION_NOT_DERIVED: &str = "revocation-not-derived";
 

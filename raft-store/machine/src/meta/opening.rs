@@ -9,7 +9,6 @@ use unibus_proto::fields::{invalid, reject, require};
 use unibus_proto::log::{AccessEnforce, ClusterOpen};
 use unibus_proto::row::{GroupRow, RestoreRow};
 use unibus_proto::v1::{AccessHead, Reject};
-use unibus_trust::mutants;
 
 use crate::apply::Machine;
 use crate::meta::access_log::draft::Draft;
@@ -85,9 +84,7 @@ pub(crate) fn open_group(step: &mut Step<'_>, open: &ClusterOpen) -> Result<Comm
                 let message = "restore notice: it names another head than the access log's; open the cluster again";
                 reject(ErrorCode::SequenceMismatch, message)
             })?;
-            if !mutants::is(mutants::INVITATION_SURVIVES_RESTORE) {
-                invitation::delete_open_invitations(step.rows);
-            }
+            invitation::delete_open_invitations(step.rows);
             restore.access_height = head.height;
             // The clock of the restore command may be ahead, which must not block the admins.
             restore.entries_from_ms = restore.history.min(step.proposed_ms()).max(1);
