@@ -57,6 +57,7 @@ fn generate() -> BTreeMap<String, Vec<u8>> {
         .boxed(".unibus.v1.OutgoingMessage.reply_to")
         .boxed(".unibus.v1.WriteStateRequest.id")
         .boxed(".unibus.v1.RosterEvent.invitation")
+        .boxed(".unibus.v1.AccessRecord.seal")
         .boxed(".unibus.log.v1.ConsumerFetch.results")
         .extern_path(".unibus.v1.DeliveryBatch", "crate::delivery::DeliveryBatch")
         .client_mod_attribute(".", only_grpc)

@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 use unibus_proto::id::ClusterId;
-use unibus_proto::v1::{self, AccessRecord, AccessSeal};
+use unibus_proto::v1::{self, AccessRecord};
 
 use super::changes::ITEMS_IN_MEMORY_MAX;
 use super::{Journal, Place, RETENTION_MS, Saving};
@@ -24,8 +24,7 @@ fn file(place: &Place, name: &str) -> PathBuf {
 
 /// A log with one sealed entry for each letter.
 fn log(letters: &str) -> Vec<AccessRecord> {
-    let record =
-        |letter| AccessRecord { entry: vec![letter].into(), seal: Some(AccessSeal::default()), ..<_>::default() };
+    let record = |letter| AccessRecord { entry: vec![letter].into(), seal: Some(Box::default()), ..<_>::default() };
     letters.bytes().map(record).collect()
 }
 

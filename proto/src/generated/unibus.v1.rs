@@ -19356,8 +19356,8 @@ pub struct AccessRecord {
     #[prost(bytes = "bytes", tag = "1")]
     pub entry: ::prost::bytes::Bytes,
     /// A brief page may leave it out.
-    #[prost(message, optional, tag = "2")]
-    pub seal: ::core::option::Option<AccessSeal>,
+    #[prost(message, optional, boxed, tag = "2")]
+    pub seal: ::core::option::Option<::prost::alloc::boxed::Box<AccessSeal>>,
     /// True if the entry changes who may seal, so that even a brief page has its seal. Whoever verifies the record sets
     /// this field, and ignores the value that it had.
     #[prost(bool, tag = "3")]

@@ -425,7 +425,7 @@ pub fn restore_notice() -> unibus_proto::v1::RestoreNotice {
 
 pub fn access_record() -> unibus_proto::v1::AccessRecord {
     let seal = unibus_proto::v1::AccessSeal { head: Some(signed()), actor: certificate_link().issuer, path: None };
-    unibus_proto::v1::AccessRecord { entry: id(5), seal: Some(seal), changes_sealers: true }
+    unibus_proto::v1::AccessRecord { entry: id(5), seal: Some(seal.into()), changes_sealers: true }
 }
 
 /// Commands with the fields that level 5 has added.

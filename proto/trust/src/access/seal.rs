@@ -78,7 +78,8 @@ pub fn seal_with(
 ) -> AccessRecord {
     let entry = Bytes::from(entry.encode_to_vec());
     let head = sign(&after.next(&entry).into());
-    AccessRecord { entry, seal: Some(AccessSeal { head: Some(head), actor, path: None }), changes_sealers: false }
+    let seal = Box::new(AccessSeal { head: Some(head), actor, path: None });
+    AccessRecord { entry, seal: Some(seal), changes_sealers: false }
 }
 
 /// Returns the item of `kept_rooms` for the creation with this hash.
@@ -141,7 +142,7 @@ pub(super) fn verify_seal(
     root: Option<&LoggedRoot>,
     old_end: &dyn Fn(KeyId) -> Option<End>,
 ) -> Result<(), Reject> {
-    let Some(seal @ AccessSeal { head: Some(signed), .. }) = &record.seal else {
+    let Some(seal @ AccessSeal { head: Some(signed), .. }) = record.seal.as_deref() else {
         return Err(invalid("found no seal, expected its signer's"));
     };
     require_at_most(signed.encoded_len(), SIGNED_HEAD_BYTES_MAX, "bytes of the signed head")?;
