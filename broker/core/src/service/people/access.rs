@@ -19,10 +19,11 @@ use unibus_proto::v1::{
     ReadAccessResponse, UserRole,
 };
 use unibus_raft_store::env::Env;
+use unibus_trust::access::make_brief;
 
 use crate::service::{Caller, Failure, Outcome, Service, check};
 
-/// Maximum number of brief pages that a node caches. They hold well over 100,000 entries.
+/// Maximum number of brief pages that a node caches. They hold about 50,000 entries.
 const CACHED_PAGES_MAX: usize = 32;
 
 /// The brief pages that a cold start reads: the one at height 1, and each that follows it.
@@ -54,6 +55,36 @@ impl BriefPages {
         }
         records
     }
+
+    /// Like [`get`](Self::get), but joins the pages of a cold start as far as they fit into `bytes_max`. A page is cut by
+    /// its size with all seals, so its brief form is usually much smaller.
+    fn get_joined(
+        &self,
+        from_height: u64,
+        height: u64,
+        bytes_max: usize,
+        read: impl Fn(u64) -> Vec<AccessRecord>,
+    ) -> Vec<AccessRecord> {
+        let mut joined = Vec::new();
+        let mut bytes = 0;
+        loop {
+            let at = from_height + joined.len() as u64;
+            let page = self.get(at, height, || read(at));
+            bytes += page.iter().map(Message::encoded_len).sum::<usize>();
+            if bytes > bytes_max && !joined.is_empty() {
+                break;
+            }
+            joined.extend_from_slice(&page);
+
+            // Outside the cache, a call reads only one page from the rows.
+            let is_cached = self.0.lock().contains_key(&at);
+            if !is_cached || page.is_empty() || at + page.len() as u64 > height {
+                break;
+            }
+        }
+        make_brief(&mut joined);
+        joined
+    }
 }
 
 impl<E: Env> Service<E> {
@@ -63,10 +94,10 @@ impl<E: Env> Service<E> {
         self.shards().barrier(GroupId::META).await?;
         Ok(self.shards().meta().view(|machine| {
             let head = machine.access_head().unwrap_or_default();
-            let read_brief = || machine.brief_access_records(from_height, ACCESS_PAGE_BYTES);
+            let read_brief = |at| machine.brief_access_records(at, ACCESS_PAGE_BYTES);
             let records = match request.is_brief {
                 _ if from_height > head.height => Vec::new(),
-                true => self.inner.brief_pages.get(from_height, head.height, read_brief).to_vec(),
+                true => self.inner.brief_pages.get_joined(from_height, head.height, ACCESS_PAGE_BYTES, read_brief),
                 false => machine.access_records(from_height, ACCESS_PAGE_BYTES),
             };
             let hash = if head.height == 0 { vec![0; 32].into() } else { head.hash };
@@ -197,5 +228,20 @@ mod tests {
         assert_eq!([get(&pages, 1, 4), get(&pages, 4, 4)], [(3, false), (1, false)]);
         assert_eq!([get(&pages, 1, 5), get(&pages, 4, 5), get(&pages, 4, 5)], [(3, true), (2, false), (2, true)]);
         assert_eq!([get(&pages, 2, 5), get(&pages, 2, 5)], [(3, false), (3, false)]);
+    }
+
+    #[test]
+    fn the_pages_of_a_cold_start_are_joined_as_far_as_they_fit() {
+        let pages = BriefPages::default();
+        // The log has ten records of three bytes, and each entry is its height.
+        let record = |height: u64| AccessRecord { entry: vec![height as u8].into(), ..AccessRecord::default() };
+        let heights = |from_height, bytes_max| {
+            let joined = pages.get_joined(from_height, 10, bytes_max, |at| (at..=10).take(3).map(record).collect());
+            joined.iter().map(|record| record.entry[0]).collect::<Vec<_>>()
+        };
+        assert_eq!(heights(1, 1), [1, 2, 3]);
+        assert_eq!(heights(1, 20), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(heights(7, 20), [7, 8, 9, 10]);
+        assert_eq!(heights(2, 20), [2, 3, 4], "it is no page of a cold start");
     }
 }
