@@ -84,6 +84,10 @@ impl Verifier {
 
     /// Like [`exchange_ends`](Self::exchange_ends), with the ends that the caller has loaded from the key store.
     pub(crate) async fn exchange_loaded_ends(&self, mut stored: EndedKeys) -> Result<(), Error> {
+        // A store in memory serves only this client, which has the ends already.
+        if !self.key_store().has_directory() {
+            return Ok(());
+        }
         let is_stored_behind = {
             let mut known = self.client.core.ends.lock();
             known.merge(&stored);
