@@ -14,11 +14,7 @@ use unibus_proto::v1::{self, AccessRecord, DeviceKind, DeviceList, RoomRole, Ros
 use super::signing::RosterChain;
 use crate::journal::replay::{KeptEvent, RestoredRoom, by_room};
 use crate::journal::{RETENTION_MS, Saving};
-use crate::transport::nodes::Target;
-use crate::transport::unary::unary;
 use crate::{Client, Error, ErrorCode};
-
-unary!(read read_sealed_access, "AccessService/ReadAccess", v1::ReadAccessRequest, v1::ReadAccessResponse);
 
 /// Is held while a client repeats what a restore has lost, so that its handles do not do so side by side. The value
 /// is true if the last attempt has failed, so that a series of failures raises one warning.
@@ -56,8 +52,7 @@ impl Client {
     async fn fetch_missing_seals(&self) -> Result<(), Error> {
         let mut records = self.load_journal_log().await;
         while let Some(first) = records.iter().position(|record| record.seal.is_none()) {
-            let request = v1::ReadAccessRequest { from_height: first as u64 + 1, is_brief: false };
-            let page = self.core.read_sealed_access(&self.core.target(Target::Any), request).await?;
+            let page = self.fetch_access_page(first as u64 + 1, false).await?;
             for (known, sealed) in records[first..].iter_mut().zip(page.records) {
                 if known.seal.is_none() && known.entry == sealed.entry {
                     known.seal = sealed.seal;

@@ -283,7 +283,7 @@ impl Client {
         }
     }
 
-    pub(super) async fn fetch_access_page(
+    pub(in crate::rpc) async fn fetch_access_page(
         &self,
         from_height: u64,
         is_brief: bool,
