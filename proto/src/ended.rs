@@ -1,13 +1,17 @@
 //! The set of ended keys. It only grows, so two sets merge in any order. Clients keep it in memory and in their key
 //! store, so that a node cannot hide an end that they have learnt.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use sha2::{Digest, Sha256};
 
 use crate::signed::sha256;
 use crate::v1::{KeyEnd, KeyEndExtent};
 
 /// Identifies a user's key, an invitation's key or a device, by the first 16 bytes of a SHA-256.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
 pub struct KeyId(#[cfg_attr(feature = "serde", serde(with = "hex"))] pub [u8; 16]);
 
@@ -20,12 +24,27 @@ impl KeyId {
     /// Returns the id of a device of the user key with this fingerprint. A user's list can name any bytes as a revoked
     /// device, and must not end another user's key with them.
     pub fn of_device(fingerprint: &[u8], device: &[u8]) -> Self {
-        Self::of(&sha256(&[fingerprint, device].concat()))
+        Self::of(&Sha256::new_with_prefix(fingerprint).chain_update(device).finalize())
     }
 
     /// Encodes the id for a request or a signed document.
     pub fn to_bytes(self) -> bytes::Bytes {
         bytes::Bytes::copy_from_slice(&self.0)
+    }
+}
+
+impl Ord for KeyId {
+    /// Gives the order of the bytes, without the call of `memcmp` that a derived comparison makes.
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+    }
+}
+
+impl PartialOrd for KeyId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
     }
 }
 
@@ -109,11 +128,12 @@ impl EndedKeys {
 
     /// Adds an end, unless the set has one that outranks it. Returns whether the set has changed.
     pub fn insert(&mut self, id: KeyId, end: End) -> bool {
-        let is_news = self.get(id).is_none_or(|known| end.outranks(known));
-        if is_news {
-            self.0.insert(id, end);
+        match self.0.entry(id) {
+            Entry::Occupied(known) if !end.outranks(*known.get()) => return false,
+            Entry::Occupied(mut known) => _ = known.insert(end),
+            Entry::Vacant(place) => _ = place.insert(end),
         }
-        is_news
+        true
     }
 
     /// Adds all ends of another set. Returns whether this set has changed.

@@ -11,10 +11,10 @@ use unibus_proto::v1::{AccessRecord, Reject};
 
 use super::head::Head;
 use super::rights::{Departure, Rights};
-use super::rule::{at_height, verify_records};
+use super::rule::{Verified, at_height, verify_records};
 use super::seal::{check_place, verify_seal};
 use super::state::{AccessState, Draft};
-use super::step::{Authority, Effect, Step};
+use super::step::{Authority, Step};
 use crate::certificate::Certified;
 use crate::creator::CreatorStanding;
 use crate::mutants;
@@ -72,16 +72,16 @@ pub struct AccessLog {
     is_taken_over: bool,
     records: Vec<AccessRecord>,
     hashes: Vec<[u8; 32]>,
-    /// The fingerprints of all roots, in their order.
-    roots: Vec<[u8; 32]>,
     pub(super) state: AccessState,
     rights: Rights,
 }
 
 /// The part of a page that has passed, and is not yet stored.
 struct VerifiedPage {
-    steps: Vec<Step>,
+    hashes: Vec<[u8; 32]>,
     writes: AccessState,
+    /// The rights after the page. A copy of the earlier ones takes far less memory than the steps of a long page.
+    rights: Rights,
     anchored_at: Option<u64>,
 }
 
@@ -96,7 +96,6 @@ impl AccessLog {
             is_taken_over: false,
             records: Vec::new(),
             hashes: Vec::new(),
-            roots: Vec::new(),
             state: AccessState::default(),
             rights: Rights::new(memory.departure.clone()),
             memory,
@@ -105,16 +104,23 @@ impl AccessLog {
 
     /// Takes the records that follow the head, up to a takeover. A refused page changes nothing.
     pub fn take(&mut self, mut page: Vec<AccessRecord>, seals: Seals) -> Result<(), AccessError> {
-        let verified = self.verify_page(&page, seals)?;
-        self.is_taken_over = verified.steps.len() < page.len();
-        page.truncate(verified.steps.len());
-        self.store(page, verified);
+        let VerifiedPage { hashes, writes, rights, anchored_at } = self.verify_page(&mut page, seals)?;
+        self.is_taken_over = hashes.len() < page.len();
+        page.truncate(hashes.len());
+
+        append(&mut self.records, page);
+        append(&mut self.hashes, hashes);
+        self.state.merge(writes);
+        self.rights = rights;
+        self.anchored_at = anchored_at;
         Ok(())
     }
 
-    fn verify_page(&self, page: &[AccessRecord], seals: Seals) -> Result<VerifiedPage, AccessError> {
+    /// Verifies records up to a takeover, and sets their `changes_sealers`.
+    fn verify_page(&self, page: &mut [AccessRecord], seals: Seals) -> Result<VerifiedPage, AccessError> {
         let mut draft = Draft::new(&self.state);
-        let mut steps = Vec::with_capacity(page.len());
+        let mut hashes = Vec::with_capacity(page.len());
+        let mut rights = self.rights.clone();
         let mut anchored_at = self.anchored_at;
         let mut first_unvouched = None;
         // A head vouches for the first seal, whose signer may have been revoked since.
@@ -136,7 +142,7 @@ impl AccessLog {
             }
             let step = draft.apply_authorized(head, entry).map_err(refuse)?;
 
-            if anchored_at.is_none() && named_root(&step) == self.anchor {
+            if anchored_at.is_none() && step.named_root() == self.anchor {
                 anchored_at = Some(head.height);
             }
             let may_lack_seal = seals == Seals::Brief && !step.changes_sealers;
@@ -148,39 +154,25 @@ impl AccessLog {
                 verify_seal(self.cluster, record, &step, draft.root(), &old_end).map_err(refuse)?;
                 first_unvouched = first_unvouched.filter(|_| step.authority != Authority::Admin);
             }
-            steps.push(step);
+            record.changes_sealers = step.changes_sealers;
+            hashes.push(head.hash);
+            rights.apply(step);
         }
 
         if let Some(height) = first_unvouched.filter(|_| !mutants::is(mutants::UNSEALED_TAIL_COUNTS)) {
             let problem = invalid("it has no seal, and no later admin's seal vouches for it");
             return Err(AccessError::Invalid(at_height(height, problem)));
         }
-        Ok(VerifiedPage { steps, writes: draft.writes, anchored_at })
-    }
-
-    fn store(&mut self, mut records: Vec<AccessRecord>, page: VerifiedPage) {
-        for (record, step) in records.iter_mut().zip(page.steps) {
-            record.changes_sealers = step.changes_sealers;
-            self.hashes.push(step.head.hash);
-            self.roots.extend(named_root(&step));
-            self.rights.apply(step);
-        }
-        match self.records.is_empty() {
-            true => self.records = records,
-            false => self.records.append(&mut records),
-        }
-        self.state.merge(page.writes);
-        self.anchored_at = page.anchored_at;
+        Ok(VerifiedPage { hashes, writes: draft.writes, rights, anchored_at })
     }
 
     /// Applies the first `count` records again, without their seals.
-    fn replay(&self, count: usize) -> VerifiedPage {
+    fn replay(&self, count: usize) -> Verified {
         let empty = AccessState::default();
         let mut draft = Draft::new(&empty);
         let steps = self.records.iter().take(count).map(|record| draft.apply(&record.entry));
         let steps = steps.collect::<Result<Vec<_>, _>>().expect("these entries have passed the rule before");
-        let anchored_at = self.anchored_at.filter(|height| *height <= draft.writes.head.height);
-        VerifiedPage { steps, writes: draft.writes, anchored_at }
+        Verified { steps, state: draft.writes }
     }
 
     /// Returns the meaning of every entry. It applies the whole log again.
@@ -191,13 +183,19 @@ impl AccessLog {
     /// Returns a copy that ends at `height`, or at the head if that is lower.
     #[must_use]
     pub fn prefix(&self, height: u64) -> Self {
-        let page = self.replay(usize::try_from(height).unwrap_or(usize::MAX));
+        let Verified { steps, state } = self.replay(usize::try_from(height).unwrap_or(usize::MAX));
         let mut memory = self.memory.clone();
         if self.is_ready() {
-            memory.head = page.writes.head;
+            memory.head = state.head;
         }
-        let mut prefix = Self::new(self.cluster, self.anchor, memory);
-        prefix.store(self.records[..page.steps.len()].to_vec(), page);
+        let mut prefix = Self {
+            anchored_at: self.anchored_at.filter(|height| *height <= state.head.height),
+            records: self.records[..steps.len()].to_vec(),
+            hashes: self.hashes[..steps.len()].to_vec(),
+            state,
+            ..Self::new(self.cluster, self.anchor, memory)
+        };
+        steps.into_iter().for_each(|step| prefix.rights.apply(step));
         prefix
     }
 
@@ -261,12 +259,13 @@ impl AccessLog {
 
     /// Returns whether the key with this fingerprint was the root, and no longer is.
     pub fn is_former_root(&self, fingerprint: &[u8; 32]) -> bool {
-        self.is_ready() && self.roots.contains(fingerprint) && self.roots.last() != Some(fingerprint)
+        let roots = self.rights.roots();
+        self.is_ready() && roots.contains(fingerprint) && roots.last() != Some(fingerprint)
     }
 
     /// Returns the root if it is the spare admin of new rooms. Any admin can name a root, so only the anchor counts.
     pub fn spare_admin(&self) -> Option<&LoggedRoot> {
-        self.root().filter(|root| root.is_spare_admin && self.roots.last() == self.anchor.as_ref())
+        self.root().filter(|root| root.is_spare_admin && self.rights.roots().last() == self.anchor.as_ref())
     }
 
     /// Returns a user as the entries state it. [`certified`](Self::certified) says whether the device trusts that.
@@ -352,10 +351,7 @@ impl AccessLog {
     }
 }
 
-/// Returns the fingerprint of the root that an entry names.
-fn named_root(step: &Step) -> Option<[u8; 32]> {
-    step.effects.iter().find_map(|effect| match effect {
-        Effect::Root(root) => root.fingerprint[..].try_into().ok(),
-        _ => None,
-    })
+/// Appends a page's items. Those of the first page, which is most of a log, are not copied.
+fn append<T>(all: &mut Vec<T>, page: Vec<T>) {
+    if all.is_empty() { *all = page } else { all.extend(page) }
 }

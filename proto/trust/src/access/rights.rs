@@ -63,6 +63,8 @@ pub(super) struct Rights {
     rooms: BTreeMap<(Vec<u8>, String), bool>,
     /// The last change of each user's key.
     replaced: BTreeMap<String, ReplacedKey>,
+    /// The fingerprints of all roots, in their order.
+    roots: Vec<[u8; 32]>,
 }
 
 impl Rights {
@@ -84,6 +86,7 @@ impl Rights {
         for effect in &step.effects {
             self.apply_effect(effect, &step, is_honoured);
         }
+        self.roots.extend(step.named_root());
     }
 
     fn doubts(&self, id: KeyId, height: u64) -> bool {
@@ -104,7 +107,7 @@ impl Rights {
                 let rooms = Arc::new(rooms.collect::<BTreeSet<_>>());
                 for id in devices.iter().map(|device| KeyId::of_device(key, &device.0)) {
                     // A later list could name rooms that a thief has made since the first end.
-                    if self.statuses.insert(id, ended).is_none() {
+                    if self.statuses.insert(id, ended).is_none() && !rooms.is_empty() {
                         self.outlasting.insert(id, rooms.clone());
                     }
                 }
@@ -181,6 +184,10 @@ impl Rights {
         };
     }
 
+    pub(super) fn roots(&self) -> &[[u8; 32]] {
+        &self.roots
+    }
+
     pub(super) fn is_honoured(&self, id: KeyId) -> bool {
         !self.unhonoured.contains(&id)
     }
@@ -222,10 +229,11 @@ impl Rights {
         let mut has_changed = false;
         for (id, status) in &self.statuses {
             let known = ended.get(*id);
+            let has_ended = known.is_some_and(End::ends_access);
             let (extent, at_ms) = match *status {
                 KeyStatus::Ended { at_ms } if !known.is_some_and(End::is_permanent) => (KeyEndExtent::Permanent, at_ms),
-                KeyStatus::Revoked { at_ms } if !ended.has_ended(*id) => (KeyEndExtent::Access, at_ms),
-                KeyStatus::Reinstated { height } if height > self.departure.height && ended.has_ended(*id) => {
+                KeyStatus::Revoked { at_ms } if !has_ended => (KeyEndExtent::Access, at_ms),
+                KeyStatus::Reinstated { height } if height > self.departure.height && has_ended => {
                     (KeyEndExtent::Certificates, 0)
                 }
                 _ => continue,

@@ -85,6 +85,14 @@ pub(super) struct AuthorizedEntry {
     changes: Vec<Change>,
 }
 
+/// A signer's key and device, with their hashes.
+pub(super) struct SignerHashes {
+    user_key: Bytes,
+    device: Option<DeviceId>,
+    fingerprint: [u8; 32],
+    device_key: Option<KeyId>,
+}
+
 impl Draft<'_> {
     /// Checks and applies the next entry, without its seal. The draft is unusable after a refusal.
     pub(super) fn apply(&mut self, encoded: &Bytes) -> Result<Step, Reject> {
@@ -93,7 +101,7 @@ impl Draft<'_> {
     }
 
     /// Decodes the next entry, and finds its signer's right by the state before it.
-    pub(super) fn authorize(&self, encoded: &Bytes) -> Result<AuthorizedEntry, Reject> {
+    pub(super) fn authorize(&mut self, encoded: &Bytes) -> Result<AuthorizedEntry, Reject> {
         require_at_most(encoded.len(), ACCESS_ENTRY_BYTES_MAX, "bytes of the entry")?;
         let entry = AccessEntry::decode(encoded.clone()).map_err(|_| invalid("it cannot be decoded"))?;
         require(!entry.changes.is_empty(), || invalid("found no change, expected at least one"))?;
@@ -111,14 +119,22 @@ impl Draft<'_> {
             None => self.authorize_user_key(&name, &changes)?,
             Some(_) => self.authorize_device(&name, &changes)?,
         };
-        let fingerprint = sha256(&user_key);
-        let device_key = device.map(|device| KeyId::of_device(&fingerprint, &device.0));
+        let SignerHashes { fingerprint, device_key, .. } = *self.hash_signer(user_key, device);
         require(!device_key.is_some_and(|id| self.has_ended(id)), || {
             forbidden(format!("the device of {name} that sealed it was revoked; use another device"))
         })?;
 
         let signer = Signer { user: name, key: KeyId::of(&fingerprint), device, device_key };
         Ok(AuthorizedEntry { authority, signer, fingerprint, created_ms: entry.created_ms, changes })
+    }
+
+    fn hash_signer(&mut self, user_key: Bytes, device: Option<DeviceId>) -> &SignerHashes {
+        self.last_signer.take_if(|last| last.user_key != user_key || last.device != device);
+        self.last_signer.get_or_insert_with(|| {
+            let fingerprint = sha256(&user_key);
+            let device_key = device.map(|device| KeyId::of_device(&fingerprint, &device.0));
+            SignerHashes { user_key, device, fingerprint, device_key }
+        })
     }
 
     fn authorize_user_key(&self, signer: &str, changes: &[Change]) -> Result<(Authority, Bytes), Reject> {

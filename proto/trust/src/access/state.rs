@@ -7,6 +7,7 @@ use unibus_proto::row::{LoggedInvitation, LoggedKey, LoggedRoot, LoggedUser};
 use unibus_proto::signed::sha256;
 
 use super::head::Head;
+use super::rule::SignerHashes;
 
 /// The state of the access log at its head. Nodes read it from their rows.
 pub trait AccessFacts {
@@ -85,11 +86,14 @@ pub(super) struct Draft<'a> {
     base: &'a dyn AccessFacts,
     base_root: Option<LoggedRoot>,
     pub(super) writes: AccessState,
+    /// Spares two hashes for each entry in a run of one device.
+    pub(super) last_signer: Option<SignerHashes>,
 }
 
 impl<'a> Draft<'a> {
     pub(super) fn new(base: &'a dyn AccessFacts) -> Self {
-        Self { base, base_root: base.root(), writes: AccessState { head: base.head(), ..AccessState::default() } }
+        let writes = AccessState { head: base.head(), ..AccessState::default() };
+        Self { base, base_root: base.root(), writes, last_signer: None }
     }
 
     pub(super) fn root(&self) -> Option<&LoggedRoot> {
@@ -109,8 +113,7 @@ impl<'a> Draft<'a> {
     }
 
     pub(super) fn end_key(&mut self, id: KeyId) {
-        let key = LoggedKey { has_ended: true, ..self.key(id).unwrap_or_default() };
-        self.writes.keys.insert(id, key);
+        self.writes.keys.entry(id).or_insert_with(|| self.base.key(id).unwrap_or_default()).has_ended = true;
     }
 
     pub(super) fn invitation(&self, user: &str) -> Option<LoggedInvitation> {

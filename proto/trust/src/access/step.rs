@@ -42,6 +42,14 @@ impl Step {
         let kept = Vec::new();
         Self { head, created_ms, signer, authority, changes_sealers: false, effects, kept, signer_fingerprint }
     }
+
+    /// Returns the fingerprint of the root that the entry names.
+    pub(super) fn named_root(&self) -> Option<[u8; 32]> {
+        self.effects.iter().find_map(|effect| match effect {
+            Effect::Root(root) => root.fingerprint[..].try_into().ok(),
+            _ => None,
+        })
+    }
 }
 
 /// The user and the device that have sealed an entry.
