@@ -49,9 +49,9 @@ pub struct Received {
     /// The number that the publisher gave this message, counting the messages under its producer id. It is unrelated to
     /// the room's sequence numbers.
     pub number: u64,
-    /// The [id](crate::MessageId) that the publisher gave the message. In a batch, ` line NUMBER` follows it, counting from
-    /// 1. Ids of different users are independent, so use it together with [`user`](Self::user) as a key. Signed rooms
-    /// give no ids.
+    /// The [id](crate::MessageId) that the publisher gave the message. In a batch, ` line NUMBER` follows it, counting
+    /// from 1. Ids of different users are independent, so use it together with [`user`](Self::user) as a key. Signed
+    /// rooms give no ids.
     pub id: Option<String>,
     /// The headers.
     pub headers: Vec<Header>,

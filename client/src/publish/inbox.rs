@@ -16,6 +16,7 @@ use crate::Error;
 use crate::message::ack::Ack;
 
 /// A command from a [`Publisher`](super::publisher::Publisher) to its background task.
+#[expect(clippy::large_enum_variant, reason = "nearly every command is a message")]
 pub(super) enum Command {
     /// Sends a message.
     Push(QueuedMessage),

@@ -100,8 +100,8 @@ impl Jobs {
         let jobs = self.clone();
         let untaken = fetched.clone();
         self.source.platform().spawn(Box::pin(in_same_trace(async move {
-            let result = retries::with_deadline(retries_end, jobs.fetch_while_awaited(&caller, count_max, wait)).await;
-            let result = match result {
+            let fetch = Box::pin(jobs.fetch_while_awaited(&caller, count_max, wait));
+            let result = match retries::with_deadline(retries_end, fetch).await {
                 Ok(found) => Ok(Box::pin(jobs.load_files(&caller, found)).await),
                 Err(error) => Err(error),
             };

@@ -100,7 +100,7 @@ pub(super) enum Chore {
     Fail(Lease, JobError),
     Release(Lease),
     /// Give back a job that must wait for an earlier handler of the same job or key.
-    Defer(Lease, Option<Notice>),
+    Defer(Lease, Option<Box<Notice>>),
     /// Release the job of a handler that has asked for a shutdown, and shut down.
     ShutDown(Lease),
     /// Cancel the handler with this ticket.
@@ -252,7 +252,7 @@ impl JobQueue {
                 }
                 Err(conflict) => {
                     let notice = Notice::Blocked { subject: job.message.subject, sequence: lease.sequence };
-                    self.chores.push(Chore::Defer(lease, conflict.is_first.then_some(notice)));
+                    self.chores.push(Chore::Defer(lease, conflict.is_first.then(|| Box::new(notice))));
                 }
             }
         }

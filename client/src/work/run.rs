@@ -385,7 +385,7 @@ impl WorkerLoop {
                 Chore::Fail(lease, error) => self.report_failure(lease, error),
                 Chore::Release(lease) => released.push(lease),
                 Chore::Defer(lease, notice) => {
-                    notice.into_iter().for_each(|notice| self.source.queue_notice(notice));
+                    notice.into_iter().for_each(|notice| self.source.queue_notice(*notice));
                     self.give_back(vec![lease], JobOutcome::Defer(BLOCKED_JOB_DELAY));
                 }
                 Chore::ShutDown(lease) => {
