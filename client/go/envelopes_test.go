@@ -158,7 +158,8 @@ func TestAReasonIsReadableAsLongAsItsMessage(t *testing.T) {
 	ok(room.Publish(ctx, []byte("20"), Delay(0)))
 	described(t, room, 21)
 	consumer := room.Consumer("w")
-	done(consumer.Run(ctx, func(_ context.Context, m *Message) error { return DeadLetter("bad <" + string(m.body) + ">") }, UntilEmpty()))
+	giveUp := func(_ context.Context, m *Message) error { return DeadLetter("bad <" + string(m.body) + ">") }
+	done(consumer.Run(ctx, giveUp, UntilEmpty()))
 
 	listed := user{}.ctl("consumer", "dead", "list", room.Subject(), "w")
 	if !strings.Contains(listed, "bad <7>") || !strings.Contains(listed, "bad <20>") {

@@ -96,5 +96,7 @@ func (h *head) openAlone(e Entry, sealed *v1.SealedBody) (_ Envelope, _ Seed, is
 		}
 	}
 	exported := signed.Sum(h.inbound.Export(h.index))
-	return Envelope{Headers: e.Message.Headers, Body: body}, newSeed(exported[:], sealed.Ciphertext[len(sealed.Ciphertext)-saltBytes:]), true
+	// The end of the Megolm message is erased with it, as the salt of a run's message is.
+	salt := sealed.Ciphertext[len(sealed.Ciphertext)-saltBytes:]
+	return Envelope{Headers: e.Message.Headers, Body: body}, newSeed(exported[:], salt), true
 }

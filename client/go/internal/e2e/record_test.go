@@ -55,7 +55,8 @@ func TestARecordAndItsSingleMessagesAreTheSameMessages(t *testing.T) {
 		for i, e := range delivered(writer, first, record, count) {
 			whole := must(reader.Open(t.Context(), e))
 			single := must(reader.Open(t.Context(), apart[i]))
-			if !isSameEnvelope(whole.Envelope, envelopes[i]) || !isSameEnvelope(single.Envelope, envelopes[i]) || whole.Seed != single.Seed {
+			isSame := isSameEnvelope(whole.Envelope, envelopes[i]) && isSameEnvelope(single.Envelope, envelopes[i])
+			if !isSame || whole.Seed != single.Seed {
 				t.Errorf("message %d of %d: found %v and %v", i, count, whole, single)
 			}
 		}
@@ -146,7 +147,9 @@ func TestARunEndsBeforeItsRecordIsTooLarge(t *testing.T) {
 	writer := w.writer(w.bob)
 	// The name of a header stands both in the envelope and beside it.
 	headers := slices.Repeat([]*v1.Header{{Name: strings.Repeat("n", 128)}}, 64)
-	for expected, envelope := range map[int]Envelope{1: {Body: make([]byte, 1<<20)}, 3: {Body: make([]byte, 40<<10)}, 7: {Headers: headers}} {
+	for expected, envelope := range map[int]Envelope{
+		1: {Body: make([]byte, 1<<20)}, 3: {Body: make([]byte, 40<<10)}, 7: {Headers: headers},
+	} {
 		run := must(writer.Seal(slices.Repeat([]Envelope{envelope}, 100), w.namer(w.bob)))
 		if run.Count != expected {
 			t.Errorf("found %d messages in %d bytes, expected %d messages", run.Count, len(run.Body), expected)
