@@ -438,6 +438,15 @@ impl Reader {
 
     /// The next messages of an ephemeral room, or the failure that ended the stream.
     pub async fn burst(&mut self) -> Result<Vec<(String, u64, String)>, Failure> {
+        let (subject, messages) = self.burst_messages().await?;
+        let told = |message: StoredMessage| {
+            (subject.clone(), message.number, String::from_utf8(message.body.to_vec()).unwrap())
+        };
+        Ok(messages.into_iter().map(told).collect())
+    }
+
+    /// Like [`burst`](Self::burst), with the room's subject and the whole messages.
+    pub async fn burst_messages(&mut self) -> Result<(String, Vec<StoredMessage>), Failure> {
         let batch = loop {
             let next = timeout::<SimEnv, _>(PATIENCE, self.subscription.next()).await.expect("an element in time");
             if let Some(subscribe_response::Item::Ephemeral(batch)) = next.expect("the stream goes on")?.item {
@@ -447,10 +456,9 @@ impl Reader {
         let told = batch.deliveries().unwrap().into_iter().map(|delivery| {
             assert_eq!(delivery.sequence, 0, "it has no place on the timeline");
             let Some(delivery::Entry::Message(message)) = delivery.entry else { panic!("no message") };
-            let body = String::from_utf8(message.body.to_vec()).unwrap();
-            (batch.subject.to_string(), message.number, body)
+            message
         });
-        Ok(told.collect())
+        Ok((batch.subject.to_string(), told.collect()))
     }
 
     /// All sequences until the stream ends, and the failure that ended it.

@@ -26,10 +26,13 @@ mod opening;
 mod orphan;
 mod publish;
 mod quotas;
+#[path = "../../raft-store/machine/tests/common/records.rs"]
+mod records;
 mod rekey;
 mod removal;
 mod retention;
 mod rooms;
+mod runs;
 mod settings;
 mod simulation;
 mod space;

@@ -7,6 +7,7 @@ mod access;
 #[path = "../../service-tests/cluster.rs"]
 mod cluster;
 mod confirmations;
+mod envelopes;
 mod failed_reads;
 mod founding;
 mod healing;

@@ -24,7 +24,7 @@ fn push(window: &mut Window, messages: usize) {
 /// Pushes a message, and returns the channel of its answer.
 fn push_one(window: &mut Window, known_losses: Option<u64>) -> oneshot::Receiver<Result<Ack, Error>> {
     let permit = || Arc::new(Semaphore::new(1)).try_acquire_owned().expect("enough");
-    let permits = (permit(), permit());
+    let permits = Some((permit(), permit()));
     let (done, answer) = oneshot::channel();
     let message = OutgoingMessage::default();
     window.push(QueuedMessage {

@@ -47,7 +47,7 @@ async fn mixed() -> Lab {
 }
 
 /// Reports the cut segments, as the node above the store does. Returns the leader's applied index.
-async fn seal(lab: &Lab) -> u64 {
+pub async fn seal(lab: &Lab) -> u64 {
     let leader = lab.nodes[&lab.leader(SHARD).await].group(SHARD);
     for (segment, _) in leader.view(|machine| machine.complete_segments(0, 999)).into_iter().filter(|it| !it.1) {
         let entry = leader.sealed_segment(segment).expect("it is cut");
@@ -62,12 +62,12 @@ async fn purge_busy(lab: &Lab) {
     lab.propose(SHARD, Command::RoomPurge(purge)).await;
 }
 
-async fn begin_wipe(lab: &Lab) {
+pub async fn begin_wipe(lab: &Lab) {
     lab.propose(SHARD, Command::WipeBegin(WipeBegin {})).await;
     seal(lab).await;
 }
 
-async fn wiped(lab: &Lab, node: u64) {
+pub async fn wiped(lab: &Lab, node: u64) {
     eventually("the wipe", || (lab.nodes[&node].group(SHARD).wiped() == 1).then_some(())).await;
 }
 
@@ -77,7 +77,7 @@ async fn compacted(lab: &Lab, node: u64) {
     eventually("small files", || is_small().then_some(())).await;
 }
 
-fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
+pub fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|window| window == text.as_bytes());
     let search = |path: PathBuf| match path.is_dir() {
@@ -87,7 +87,7 @@ fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
     paths.flat_map(search).collect()
 }
 
-async fn follower(lab: &Lab) -> u64 {
+pub async fn follower(lab: &Lab) -> u64 {
     lab.leader(SHARD).await % 3 + 1
 }
 

@@ -5,6 +5,7 @@ mod compaction;
 mod lab;
 mod old_copies;
 mod reads;
+mod records;
 mod recover;
 mod repair;
 mod replication;

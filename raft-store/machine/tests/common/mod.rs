@@ -1,6 +1,8 @@
 //! People with keys and devices, and a log that checks the machine's invariants after each entry.
 #![allow(dead_code)] // Each test binary uses a part of it.
 
+pub mod records;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use unibus_machine::key::Key;
 use unibus_machine::level::ENDED_INVITATIONS_LEVEL;
-use unibus_machine::level::{GUESTS_LEVEL, KEYRINGS_LEVEL};
+use unibus_machine::level::{ENVELOPES_LEVEL, GUESTS_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::id::DeviceId;
 use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
@@ -454,6 +454,10 @@ fn the_seal_does_not_count_towards_the_size_limit() {
     let id = scene.put();
     let of_size = |bytes: usize| SealedBody { attached: vec![0; bytes].into(), ..sealed(id, 1, "ticket") };
     assert_eq!(scene.say(of_size(BODY_BYTES_MAX + 16)), "stored");
+    assert_eq!(scene.say(of_size(BODY_BYTES_MAX + (4 << 10))), "INVALID");
+
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: ENVELOPES_LEVEL }));
+    assert_eq!(scene.say(of_size(BODY_BYTES_MAX + (20 << 10))), "stored", "an envelope has the headers too");
     assert_eq!(scene.say(of_size(BODY_BYTES_MAX + SEAL_BYTES_MAX)), "INVALID");
 }
 

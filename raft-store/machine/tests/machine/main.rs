@@ -15,6 +15,7 @@ mod copies;
 mod dead_letters;
 mod deletion;
 mod doubt;
+mod envelopes;
 mod files;
 mod filters;
 mod gaps;

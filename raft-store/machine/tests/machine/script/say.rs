@@ -144,6 +144,7 @@ fn entry(bytes: &[u8]) -> String {
             format!("{}#{} {:?}", message.user, message.number, String::from_utf8_lossy(&message.body))
         }
         delivery::Entry::Part(part) => format!("{}#{} a part of {} bytes", part.user, part.number, part.body.len()),
+        delivery::Entry::Run(run) => format!("{}#{} a run of {}", run.user, run.first_number, run.count),
         delivery::Entry::Roster(entry) => {
             let event: RosterEvent = entry.event.unwrap().decode_unverified().unwrap();
             format!("{:?} by {}", event.op(), event.actor_user)
