@@ -38,7 +38,10 @@ impl World {
         }
         let admin = self.bus(User::Ada);
         let member = self.bus(user);
-        let subject = self.own_room(User::Ada, settings(protection, Keeping::Always).private(true)).await?;
+        let mut wanted = settings(protection, Keeping::Always).private(true);
+        // The backup's id was stored readable, so the member must find it by its unkeyed hash.
+        wanted.has_readable_ids = true;
+        let subject = self.own_room(User::Ada, wanted).await?;
         let id = self.room_id(&admin, subject.as_str()).await?;
         let early = 1 + self.random.below(4);
         let total = early + 1 + self.random.below(40);

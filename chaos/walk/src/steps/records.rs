@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::future::{try_join, try_join_all};
-use unibus_client::{Ack, Error, Item, Message, MessageId, PurgeBefore, Received, RoomSettings, Start};
+use unibus_client::{Ack, Error, Item, Message, MessageId, PurgeBefore, Received, RoomPublisher, RoomSettings, Start};
 use unibus_proto::position::Sequence;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, RoomRole, RunItem, Wipe};
@@ -60,8 +60,11 @@ fn fails(job: u64) -> bool {
 }
 
 async fn publish(bus: &Bus, subject: &Subject, jobs: &[u64]) -> Result<Vec<Ack>, Error> {
+    publish_with(&Box::pin(bus.publisher(subject.as_str())).await?, jobs).await
+}
+
+async fn publish_with(publisher: &RoomPublisher, jobs: &[u64]) -> Result<Vec<Ack>, Error> {
     let messages = jobs.iter().map(|job| (MessageId::new(text_of("id", *job)).room_wide(), message_of(*job)));
-    let publisher = Box::pin(bus.publisher(subject.as_str())).await?;
     try_join_all(Box::pin(publisher.submit_with_ids(messages.collect())).await?).await
 }
 
@@ -166,10 +169,12 @@ impl World {
     /// Publishes the two records that are cut later, and lets nodes and the member lie about the first.
     async fn publish_whole_records(&self, room: &mut RecordRoom) -> Checked {
         let admin = self.bus(User::Ada);
+        // One publisher keeps both records in one session.
+        let publisher = Box::pin(admin.publisher(room.subject.as_str())).await?;
         let mut records = Vec::new();
         for first in [ERASED_RECORD, CUT_RECORD] {
             let jobs: Vec<_> = (first..first + RECORD_JOBS).collect();
-            let acks = publish(&admin, &room.subject, &jobs).await?;
+            let acks = publish_with(&publisher, &jobs).await?;
             room.note(jobs.into_iter().zip(acks).collect())?;
             records.extend(Record::of(
                 &fetch_singles(admin.client(), &room.subject, room.sequences_of_record(first)).await?,

@@ -99,6 +99,8 @@ struct Room {
     policy: RoomPolicy,
     /// An admin has signed that the room is a work queue, which gives its keyrings to every member.
     was_queue: bool,
+    /// Its creator has signed that it never has readable ids.
+    hides_ids: bool,
     /// The time that its creator has signed.
     created_ms: u64,
     /// The number of rooms that were created before it.

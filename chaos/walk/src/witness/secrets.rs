@@ -60,6 +60,9 @@ impl Witness {
             self.judge_sealing(number_in(&message.headers), sent_as, sealed.as_ref())?;
             if sealed.is_some() {
                 check_hashed(sent.id.as_deref(), &message.headers)?;
+                let hides_ids = self.rooms.get(&request.room_id).is_some_and(|room| room.hides_ids);
+                let is_keyed = sent.id.iter().all(|id| id.readable_hashes.is_empty());
+                ensure!(Secret, is_keyed || !hides_ids, "has sent an unkeyed hash of an id to a room that hides ids");
             }
             // A message of an earlier step may be sent again as it was sealed then.
             if let Some(sealed) = sealed.filter(|_| number_in(&message.headers) > Some(self.earlier_messages)) {

@@ -85,6 +85,7 @@ impl Witness {
         let is_asked = asked.is_some_and(|settings| {
             event.policy == Some(settings.policy)
                 && event.guests == settings.guests
+                && event.hides_ids == (settings.policy.encrypt && !settings.has_readable_ids)
                 && event.id_window_ms == settings.id_window_ms()
                 && event.until_acked() == settings.until_acked.unwrap_or_default()
                 && event.keyrings() == settings.keyrings.unwrap_or(settings.policy.encrypt)
@@ -97,6 +98,7 @@ impl Witness {
             creator: event.subject_user.clone(),
             policy: event.policy.unwrap_or_default(),
             was_queue: event.until_acked(),
+            hides_ids: event.hides_ids,
             is_certified: false,
             created_ms: event.created_ms,
             order: self.rooms.len(),
