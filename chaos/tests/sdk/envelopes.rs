@@ -128,8 +128,18 @@ fn readers_get_ids_and_headers_that_are_in_no_file_of_a_node() {
     simulate(async {
         for keyrings in [true, false] {
             let site = Box::pin(Site::start(RoomSettings::new(ENCRYPTED).keyrings(keyrings))).await;
-            let bob = site.member("bob").await;
-            let publisher = site.alice.publisher(ROOM).await.unwrap();
+            // A forward-secret room needs key stores that last.
+            let dir = tempfile::tempdir().unwrap();
+            let member = async |name: &str| {
+                let identity = add_user(&site.alice, name, UserRole::Member).await;
+                let bus = program(&site.platform, identity).keys_in(dir.path().join(name));
+                Box::pin(bus.keys().be_ready()).await.unwrap();
+                Box::pin(site.alice.add_member(ROOM, name, RoomRole::Member)).await.unwrap();
+                bus
+            };
+            let bob = member("bob").await;
+            let carol = member("carol").await;
+            let publisher = carol.publisher(ROOM).await.unwrap();
 
             publisher.send(order()).await.unwrap();
             publisher.send_with_id("secret id", order()).await.unwrap();
@@ -209,7 +219,9 @@ fn an_id_that_was_stored_readable_is_recognised_after_the_first_envelope() {
         let site = Box::pin(Site::start(RoomSettings::new(RoomPolicy { encrypt: false, ..ENCRYPTED }))).await;
         let readable = send(&site.alice, order_with_id("order-1")).await.unwrap();
         let room = id_of(&site.alice.room(ROOM).await.unwrap());
-        Box::pin(site.alice.client().update_room_policy(room, |_| ENCRYPTED)).await.unwrap();
+        Box::pin(site.alice.client().update_room_with(room, |_| RoomSettings::new(ENCRYPTED).keyrings(true)))
+            .await
+            .unwrap();
         let alice = program(&site.platform, site.alice.identity().clone());
 
         let hidden = send(&alice, order_with_id("secret id")).await.unwrap();

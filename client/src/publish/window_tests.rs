@@ -23,10 +23,17 @@ fn push(window: &mut Window, messages: usize) {
 
 /// Pushes a message, and returns the channel of its answer.
 fn push_one(window: &mut Window, known_losses: Option<u64>) -> oneshot::Receiver<Result<Ack, Error>> {
+    push_message(window, OutgoingMessage::default(), known_losses)
+}
+
+fn push_message(
+    window: &mut Window,
+    message: OutgoingMessage,
+    known_losses: Option<u64>,
+) -> oneshot::Receiver<Result<Ack, Error>> {
     let permit = || Arc::new(Semaphore::new(1)).try_acquire_owned().expect("enough");
     let permits = Some((permit(), permit()));
     let (done, answer) = oneshot::channel();
-    let message = OutgoingMessage::default();
     window.push(QueuedMessage {
         message,
         size: 1,
@@ -296,4 +303,21 @@ fn a_request_behind_a_refused_one_is_in_doubt_only_if_that_one_is() {
             assert_eq!(answer.try_recv().expect("an answer").unwrap_err().outcome, expected);
         }
     }
+}
+
+#[test]
+fn a_request_has_each_record_once_and_ends_before_one_that_does_not_fit() {
+    let mut window = Window::new(1);
+    for _ in 0..5 {
+        let record = bytes::Bytes::from(b"record".to_vec());
+        for position in 0..60 {
+            let message = OutgoingMessage { body: record.clone(), run_position: Some(position), ..Default::default() };
+            drop(push_message(&mut window, message, None));
+        }
+    }
+
+    let Ok(batch) = window.take_next_batch(NOW) else { panic!("nothing to send") };
+
+    let with_body: Vec<_> = (0..batch.messages.len()).filter(|at| !batch.messages[*at].body.is_empty()).collect();
+    assert_eq!((batch.messages.len(), with_body), (240, vec![0, 60, 120, 180]));
 }

@@ -453,6 +453,35 @@ mod tests {
     }
 
     #[test]
+    fn a_record_that_was_partly_read_gives_only_its_other_messages() {
+        let room = RoomId([1; 16]);
+        let record = |sequence| {
+            let item = v1::RunItem { salt: vec![0; 16].into(), ..Default::default() };
+            let run = v1::StoredRun {
+                count: 3,
+                user: "alice".into(),
+                device_id: vec![1; 16].into(),
+                producer_id: vec![2; 8].into(),
+                first_number: 10 + sequence,
+                sealed: prost::Message::encode_to_vec(&v1::SealedRun { head: None, items: vec![item; 3] }).into(),
+                originals: Vec::new(),
+            };
+            v1::Delivery { sequence, time_ms: 1, entry: Some(v1::delivery::Entry::Run(run)) }
+        };
+        let mut track = PositionTracker::new(Start::Earliest, &BTreeMap::from([(room, Sequence(5))]));
+        let mut queue = ItemQueue::new();
+
+        assert_eq!(track.accept(DeliveryBatch::of(room.to_bytes(), "a", &[1, 4, 7].map(record)), &mut queue), Ok(()));
+
+        let places = std::iter::from_fn(|| track.take(&mut queue)).map(|item| match item {
+            Ok(Item::Message(message)) => (message.sequence.0, message.number),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(places.collect::<Vec<_>>(), [(5, 15), (6, 16), (7, 17), (8, 18), (9, 19)]);
+        assert_eq!(resumption(&track).1, 10);
+    }
+
+    #[test]
     fn the_plain_history_of_a_saved_position_is_no_news() {
         let saved = Position::new(RoomId([1; 16]), 100, Sequence(7)).dated(500);
         let mut track = PositionTracker::new(Start::Earliest, &BTreeMap::new());
