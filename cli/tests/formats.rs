@@ -117,8 +117,9 @@ fn the_jobs_of_both_formats_keep_their_order_and_their_reasons_in_a_copy() {
     assert!(before.lines().count() == 2 && before.contains("57"), "{before}");
     dev.ok("unibusctl backup create saved && unibusctl room remove orders --yes --wait");
 
-    dev.ok("unibusctl backup extract saved orders --as orders");
+    let said = dev.fails("unibusctl backup extract saved orders --as orders", &[3]);
 
+    assert!(said.contains("shared by hand: recovery") && said.contains("lacks 1 item"), "{said}");
     assert_eq!(reasons(), before);
     dev.ok(
         "unibusctl pub orders behind --header customer:ann-of-0.4 && unibusctl pub orders free --header customer:carol",
@@ -187,7 +188,8 @@ fn an_id_that_was_stored_readable_counts_in_a_copy() {
 
     dev.ok("unibusctl pub copy again --id 17 && unibusctl pub copy new --id 18");
     assert_eq!(dev.read("copy"), "new");
-    let said = dev.fails("unibusctl room create empty && unibusctl backup extract saved old --as empty", &[1]);
+    let said =
+        dev.fails("unibusctl room create empty --private && unibusctl backup extract saved old --as empty", &[1]);
     assert!(said.contains("cannot take the message ids of an earlier version"), "{said}");
 }
 
