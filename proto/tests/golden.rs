@@ -557,6 +557,54 @@ fn what_lies_in_segments() {
     check("delivery-roster", &ex::delivery(v1::delivery::Entry::Roster(ex::roster_entry())));
 }
 
+#[test]
+fn envelopes_and_records() {
+    let headers = ex::stored_message().headers;
+    check("envelope", &v1::Envelope { headers: headers.clone(), id: "order-17".into(), body: "body".into() });
+    let head = v1::SealedBody { session_id: ex::hash(1), has_envelope: true, naming_key: 2, ..Default::default() };
+    let item = v1::RunItem { salt: ex::id(3), headers, ciphertext: "ciphertext".into() };
+    let run = v1::SealedRun { head: Some(head), items: vec![item] };
+    let stored = v1::StoredRun {
+        count: 1,
+        user: "alice".into(),
+        device_id: ex::id(4),
+        producer_id: ex::id(5).slice(..8),
+        first_number: 6,
+        sealed: run.encode_to_vec().into(),
+        originals: vec![v1::Original::default()],
+    };
+    check("delivery-run", &ex::delivery(v1::delivery::Entry::Run(stored)));
+    let with_id = v1::StoredMessage { id: "order-17".into(), ..ex::stored_message() };
+    check("delivery-message-id", &ex::delivery(v1::delivery::Entry::Message(with_id)));
+    let envelopes = Some(v1::Run { key: ex::hash(1), root: ex::hash(2), count: 3 });
+    check("sealed-content-envelopes", &v1::SealedContent { envelopes, ..Default::default() });
+
+    let id = Some(Box::new(v1::MessageId { readable_hashes: vec![ex::id(1)], ..Default::default() }));
+    let message =
+        v1::OutgoingMessage { id, run_position: Some(0), original_id: "order-17".into(), ..Default::default() };
+    check("outgoing-message-run", &message);
+    check("message-erase-stored", &log::MessageErase { stored_ms: ex::AT, ..Default::default() });
+}
+
+#[test]
+fn naming_keys() {
+    check("roster-event-hides-ids", &v1::RosterEvent { hides_ids: true, ..Default::default() });
+    check("keyring-terms-names", &v1::KeyringTerms { is_for_state: true, is_for_names: true, ..Default::default() });
+    check("keyring-put-replaces", &v1::PutKeyringRequest { replaces: ex::hash(1), ..Default::default() });
+    let terms = v1::StateTerms { has_envelope: true, naming_key: 1, id: "order-17".into(), ..Default::default() };
+    check("state-terms-envelope", &terms);
+    let room = row::RoomRow {
+        hides_ids: true,
+        envelopes_from: Some(1),
+        readable_ids_until_ms: ex::AT,
+        naming_keyring: ex::hash(2),
+        naming_changes: vec![3, 4],
+        named_ids_ms: ex::AT + 1,
+        ..Default::default()
+    };
+    check("row-room-envelopes", &room);
+}
+
 /// The payload's bytes and the signature over them: Ed25519 is deterministic.
 fn check_document<D: Document + PartialEq>(document: &D) {
     check(&format!("document-{}", D::TYPE), document);
