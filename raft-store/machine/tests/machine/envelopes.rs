@@ -23,6 +23,8 @@ const DAY_MS: u64 = MESSAGE_ID_LIFETIME.as_millis() as u64;
 struct Scene {
     log: Log,
     alice: Person,
+    /// The log time at which her producer was opened, which is also its name.
+    opened_ms: u64,
     next_number: u64,
     /// The entries that the last request has added to the segment.
     appended: Vec<Delivery>,
@@ -41,7 +43,7 @@ impl Scene {
         edit(&mut event);
         let event = Some(alice.sign(&event));
         log.answer(Command::RoomCreate(RoomCreate { event, actor: Some(alice.proof()), ..Default::default() }));
-        Self { log, alice, next_number: 1, appended: Vec::new() }
+        Self { opened_ms: log.at_ms, log, alice, next_number: 1, appended: Vec::new() }
     }
 
     fn room(&self) -> RoomRow {
@@ -50,7 +52,8 @@ impl Scene {
 
     fn send_from(&mut self, first_number: u64, messages: Vec<OutgoingMessage>) -> Vec<String> {
         self.next_number = self.next_number.max(first_number + messages.len() as u64);
-        let group = PublishGroup { messages, kept_ms: 7 * DAY_MS, ..self.alice.group(ROOM, "p", first_number, &[]) };
+        let empty = self.alice.group(ROOM, &self.opened_ms.to_string(), first_number, &[]);
+        let group = PublishGroup { messages, opened_ms: self.opened_ms, ..empty };
         let applied = self.log.apply(publish(vec![group]));
         let entries = applied.events.into_iter().flat_map(|event| match event {
             Event::Appended { deliveries, .. } => deliveries,
@@ -250,7 +253,9 @@ fn an_id_that_was_stored_readable_is_recognised_for_a_day() {
     assert_eq!(scene.send(with_ids(vec![bare(4)], &["order-3"])), ["1 VERSION_SKEW"]);
 
     scene.log.pass(DAY_MS);
-    scene.send(vec![bare(4)]);
+    scene.opened_ms = scene.log.at_ms;
+    scene.next_number = 1;
+    assert_eq!(scene.send(vec![bare(4)]), ["1 stored at 4"]);
     assert_eq!(scene.log.machine.readable_ids_ms(room_id(ROOM)), 0);
     assert_eq!(scene.send(named(&keyring, id("hash of order-5"))), ["1 stored at 5"]);
 }
@@ -365,4 +370,9 @@ fn a_plaintext_room_stores_ids_for_readers_from_the_level_of_envelopes_on() {
         };
         assert_eq!(scene.appended.into_iter().map(id_of).collect::<Vec<_>>(), expected);
     }
+}
+
+#[test]
+fn nodes_and_clients_agree_on_the_level_of_envelopes() {
+    assert_eq!(ENVELOPES_LEVEL, unibus_proto::feature::ENVELOPES_LEVEL);
 }
