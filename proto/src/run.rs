@@ -9,7 +9,6 @@ use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
 use prost::{DecodeError, Message};
-use ring::digest::{Context, SHA256};
 
 use crate::delivery::{StoredDelivery, decode_error, expires_ms, put_expires_ms};
 use crate::fields::{invalid, require, require_at_most};
@@ -26,12 +25,19 @@ pub type Hash = [u8; 32];
 /// Random bytes in a message's leaf. They are erased with the message, so its siblings cannot confirm a guess of it.
 pub type Salt = [u8; 16];
 
-/// Returns the SHA-256 of the concatenated `parts`. `ring` has vector code for processors without SHA instructions, and
-/// `sha2` has none.
+/// Returns the SHA-256 of the concatenated `parts`.
+#[cfg(feature = "ring")]
 pub fn hash_parts(parts: &[&[u8]]) -> Hash {
-    let mut hash = Context::new(&SHA256);
+    let mut hash = ring::digest::Context::new(&ring::digest::SHA256);
     parts.iter().for_each(|part| hash.update(part));
     hash.finish().as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+/// Returns the SHA-256 of the concatenated `parts`.
+#[cfg(not(feature = "ring"))]
+pub fn hash_parts(parts: &[&[u8]]) -> Hash {
+    use sha2::{Digest, Sha256};
+    parts.iter().fold(Sha256::new(), Sha256::chain_update).finalize().into()
 }
 
 /// Hashes the headers that nodes see of a message.

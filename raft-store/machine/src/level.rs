@@ -107,4 +107,4 @@ pub const AUDIT_MEMBERS_LEVEL: u32 = 15;
 /// The feature level from which the end of a key is refused if any user still has that key, whatever name the end states.
 pub const KEY_HOLDERS_LEVEL: u32 = 15;
 /// The feature level from which a run is one record, ids and headers can be keyed hashes, and readers get ids.
-pub const ENVELOPES_LEVEL: u32 = unibus_proto::feature::ENVELOPES_LEVEL;
+pub const ENVELOPES_LEVEL: u32 = 15;
