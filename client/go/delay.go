@@ -93,8 +93,7 @@ func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error
 		return d, d.check()
 	}
 
-	tag := sha256.Sum256([]byte(r.bus.User() + "\x00" + o.id.Text))
-	d.name = "pub-" + hex.EncodeToString(tag[:e2e.DelayedTagBytes])
+	d.name = r.unkeyedDelayedName(o.id.Text)
 	// The length of a delay may depend on the moment of the call, so it is not compared.
 	times := "after"
 	if at, isFixed := d.times.Times.(*v1.Timetable_AtMs); isFixed {
@@ -105,6 +104,12 @@ func (r *Room) newDelayed(body []byte, o publishOptions) (*delayedMessage, error
 	d.messageID = o.id.Text
 	IfAbsent()(&d.writeOptions)
 	return d, d.check()
+}
+
+// unkeyedDelayedName returns the name under which a delayed message with an id waits in a plaintext room.
+func (r *Room) unkeyedDelayedName(id string) string {
+	tag := sha256.Sum256([]byte(r.bus.User() + "\x00" + id))
+	return "pub-" + hex.EncodeToString(tag[:e2e.DelayedTagBytes])
 }
 
 // putDelayed writes a delayed message, and records the result in it.

@@ -267,11 +267,23 @@ func (s *State) hideID(ctx context.Context, w write) (write, *e2e.Namer, error) 
 		return w, nil, nil
 	}
 	namer, err := s.room.bus.keys.Namer(ctx, s.room.id)
-	if err == nil && w.id != nil {
-		w.name = namer.DelayedName(w.id.Text)
-		w.id = namer.HideID(w.id, e2e.ScheduleID)
+	if err != nil || w.id == nil {
+		return w, namer, err
 	}
-	return w, namer, err
+
+	text := w.id.Text
+	w.name = namer.DelayedName(text)
+	w.id = namer.HideID(w.id, e2e.ScheduleID)
+	if len(w.id.ReadableHashes) > 0 {
+		// A message from before the room's first envelope still waits under its unkeyed name.
+		earlier := s.room.unkeyedDelayedName(text)
+		if _, err := s.get(ctx, scheduleKind, earlier); err == nil {
+			w.name = earlier
+		} else if !errors.Is(err, ErrNotFound) {
+			return w, nil, err
+		}
+	}
+	return w, namer, nil
 }
 
 // stateWriter sends one write at a time, with rising numbers, so that the nodes recognise a repeated one.

@@ -27,7 +27,14 @@ impl RoomState {
         let tag = match (&id, self.inner.seals.as_ref().filter(|seals| seals.is_encrypted())) {
             (None, _) => random(&self.core().platform),
             (Some(id), None) => self.unkeyed_tag_of(id),
-            (Some(id), Some(seals)) => seals.naming_key().await.map_err(Error::without_effect)?.key.delayed_tag(id),
+            (Some(id), Some(seals)) => {
+                let names = seals.naming_key().await.map_err(Error::without_effect)?;
+                let earlier = Delayed { due_ms: 0, tag: self.unkeyed_tag_of(id) };
+                // A message from before the room's first envelope still waits under its unkeyed name.
+                let is_waiting = names.key.has_readable_ids
+                    && self.get_of(StateKind::Schedule, &earlier.name()).await.map_err(Error::from)?.is_some();
+                if is_waiting { earlier.tag } else { names.key.delayed_tag(id) }
+            }
         };
         let delayed = Delayed { due_ms: 0, tag };
         let put = self.schedule(&delayed.name(), when, body);

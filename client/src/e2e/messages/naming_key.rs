@@ -18,7 +18,7 @@ pub(crate) struct NamingKey {
     /// The number by which messages state this key; 0 for a guest's own.
     pub tag: u64,
     /// True while the room may remember ids that were stored readable.
-    has_readable_ids: bool,
+    pub has_readable_ids: bool,
 }
 
 impl NamingKey {
