@@ -182,7 +182,9 @@ fn the_id_of_a_delayed_message_outlives_its_firing() {
 #[test]
 fn a_waiting_message_is_not_replaced_under_an_id_that_the_room_does_not_remember() {
     let node = start();
-    let name = node.ok("pub ring first --in 9d --id a");
+    // An id gives the same name in all plaintext rooms.
+    node.ok("room create other --plaintext");
+    let name = node.ok("pub other first --in 9d --id a");
     node.ok(&format!("schedule put plain {} first --in 9d", name.trim()));
 
     let said = node.shell("u pub plain second --in 9d --id a");

@@ -78,7 +78,7 @@ fn handlers_run_in_parallel_and_keep_their_jobs_beyond_the_ack_wait() {
 }
 
 #[test]
-fn failed_and_hung_handlers_make_dead_letters_whose_reasons_quote_no_message() {
+fn failed_and_hung_handlers_make_dead_letters_whose_reasons_nodes_cannot_read() {
     let node = node_with_jobs(&["secret", "hang", "panic", "fine"], "--deliveries-max 1");
     block_on(async {
         let bus = connect(&node).await;
@@ -96,10 +96,10 @@ fn failed_and_hung_handlers_make_dead_letters_whose_reasons_quote_no_message() {
         let mut letters = bus.dead_letters("ops.jobs", "w").unwrap();
         let dead = letters.list().await.unwrap();
         let reasons: Vec<_> = dead.iter().map(|dead| &*dead.reason).collect();
-        let io_error = std::any::type_name::<std::io::Error>();
-        assert_eq!(reasons, [io_error, "the handler timed out", "the handler panicked"]);
+        assert_eq!(reasons, ["secret", "the handler timed out", "the handler panicked"]);
         assert_eq!(letters.read(dead[0].sequence).await.unwrap().unwrap().message.body, "secret");
     });
+    node.ok("backup create saved && grep -rqa ops.jobs saved && ! grep -rqa -e secret -e 'the handler' saved");
 }
 
 #[test]
