@@ -193,6 +193,18 @@ fn an_id_that_was_stored_readable_counts_in_a_copy() {
     assert!(said.contains("cannot take the message ids of an earlier version"), "{said}");
 }
 
+#[test]
+fn the_repeat_of_a_delayed_message_finds_it_under_its_unkeyed_name() {
+    let dev = Dev::single();
+    tokio::runtime::Runtime::new().unwrap().block_on(create_with_readable_id(&dev, "old", "admin", "17"));
+    let name = format!("pub-{}", hex::encode(&sha256(b"admin\0later")[..8]));
+    dev.ok(&format!("unibusctl schedule put old {name} ring --in 5h"));
+
+    assert_eq!(dev.ok("unibusctl pub old ring --in 5h --id later").trim(), name);
+
+    assert_eq!(dev.ok("unibusctl schedule list old | cut -f1").matches("pub-").count(), 1);
+}
+
 /// Creates an encrypted room that remembers an id as 0.4.0 has stored it. The ids of a kept backup would have expired.
 async fn create_with_readable_id(dev: &Dev, subject: &str, user: &str, id: &str) {
     let profile = Profile::load(&dev.path().join("config/unibus/profiles/dev.json")).unwrap();
