@@ -25,7 +25,7 @@ use crate::operations::state::times::{ZONE_DEFAULT, describe_times, describe_upc
 use crate::session::During;
 
 /// A repeating schedule in the organisation file. If the file gives no body, the schedule keeps its body in the
-/// cluster.
+/// cluster, and also its headers unless the file gives some.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Schedule {
@@ -72,10 +72,10 @@ impl Schedule {
             Times::Calendar(it) => Self { cron: Some(it.expression), zone: Some(it.zone), ..Self::default() },
             Times::AfterMs(_) | Times::AtMs(_) => return None,
         };
-        schedule.headers = entry.headers().iter().map(|header| (header.name.clone(), header.value.clone())).collect();
         schedule.suspended = entry.suspended().is_some();
         schedule.has_other_zone_rules = has_other_zone_rules(entry);
         if let Ok(body) = entry.value() {
+            schedule.headers = entry.headers().iter().map(|it| (it.name.clone(), it.value.clone())).collect();
             match std::str::from_utf8(body) {
                 Ok(text) => schedule.body = Some(text.into()),
                 Err(_) => schedule.body_base64 = Some(BASE64.encode(body)),
@@ -129,7 +129,12 @@ impl Schedule {
 
     fn has_same_fields_as(&self, known: &Self) -> bool {
         let has_body = self.decode_body().is_none_or(|body| Some(body) == known.decode_body());
-        self.has_same_times_as(known) && has_body && self.headers == known.headers
+        self.has_same_times_as(known) && has_body && *self.headers_beside(known) == known.headers
+    }
+
+    /// Returns the headers that the file asks for, given the cluster's version of the schedule.
+    fn headers_beside<'a>(&'a self, known: &'a Self) -> &'a [(String, String)] {
+        if self.headers.is_empty() && self.decode_body().is_none() { &known.headers } else { &self.headers }
     }
 
     /// Returns the notes and warnings about applying this schedule over `known`, its present state. `what` names the
@@ -192,9 +197,12 @@ impl Schedule {
             Some(known) if known.decode_body().is_none() => {
                 Err("this device cannot read its body; add `body` to the file")
             }
-            Some(known) => {
-                Ok(Some(Self { body: known.body.clone(), body_base64: known.body_base64.clone(), ..self.clone() }))
-            }
+            Some(known) => Ok(Some(Self {
+                headers: self.headers_beside(known).to_vec(),
+                body: known.body.clone(),
+                body_base64: known.body_base64.clone(),
+                ..self.clone()
+            })),
         }
     }
 
@@ -217,12 +225,13 @@ pub async fn read_repeating_schedules(client: &Client, room: &v1::Room) -> Resul
     Ok(found.entries.iter().filter_map(|entry| Some((entry.name.clone(), Schedule::of(entry)?))).collect())
 }
 
-/// Removes the message bodies of encrypted rooms' schedules from an export. Empty bodies stay, because the nodes can
-/// tell that they are empty anyway.
+/// Removes the bodies and headers of encrypted rooms' schedules from an export. An empty message stays, because the nodes
+/// can tell that it is empty anyway.
 pub fn omit_secret_bodies(org: &mut Org) {
     let rooms = org.rooms.iter_mut().flatten().filter(|(_, room)| room.policy().encrypt);
     for (_, schedule) in rooms.flat_map(|(_, room)| room.schedules.iter_mut().flatten()) {
-        schedule.body.take_if(|body| !body.is_empty());
+        schedule.body.take_if(|body| !body.is_empty() || !schedule.headers.is_empty());
+        schedule.headers.clear();
         schedule.body_base64 = None;
     }
 }

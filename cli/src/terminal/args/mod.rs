@@ -332,7 +332,7 @@ pub enum Command {
         /// filter. Applying the file then also undoes later changes to those settings and consumers
         #[arg(long)]
         all_settings: bool,
-        /// Also write the message bodies of schedules in encrypted rooms. They are written unencrypted
+        /// Also write the bodies and headers of schedules in encrypted rooms. They are written unencrypted
         #[arg(long)]
         with_bodies: bool,
     },
