@@ -70,10 +70,10 @@ impl Gate {
         prlimit(Some(Pid::from_child(&self.process)), resource, limit).unwrap();
     }
 
-    /// Memory use of the process, in MiB.
+    /// Memory use of the process in MiB, without the pages of its unoptimised code.
     pub fn memory_mib(&self) -> usize {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         line.trim().split(' ').next().unwrap().parse::<usize>().unwrap() >> 10
     }
 

@@ -264,7 +264,7 @@ fn a_thousand_streams_take_little_memory() {
     }
     let memory = gate.memory_mib();
     eprintln!("{STREAMS} streams in {memory} MiB");
-    assert!(memory < 100, "{memory} MiB");
+    assert!(memory < 64, "{memory} MiB");
     let mut line = String::new();
     drop(gate);
     assert!(streams[0].read_line(&mut line).is_ok());
