@@ -510,6 +510,8 @@ async fn of_each_plaintext_room_it_is_asked_once_whether_it_is_encrypted() {
             headers: Vec::new(),
             body: "hi".into(),
             loaded_file: None,
+            id: None,
+            seal: Default::default(),
             restores_sender: false,
         });
     }
