@@ -172,7 +172,7 @@ pub const PRODUCER_OPENING: Duration = Duration::from_secs(60);
 /// Maximum length of a message id, in bytes.
 pub const MESSAGE_ID_BYTES_MAX: usize = 1_024;
 /// Maximum length of the id that a reader gets, which may end in the number of a batch's line.
-pub const SHOWN_ID_BYTES_MAX: usize = MESSAGE_ID_BYTES_MAX + " line 4294967295".len();
+pub const SHOWN_ID_BYTES_MAX: usize = MESSAGE_ID_BYTES_MAX + 16;
 /// Time for which a room remembers a message id, unless it has chosen a shorter id window.
 pub const MESSAGE_ID_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// Shortest id window that a room can choose. It outlasts the default timeout of a call and the default ack wait of a

@@ -134,7 +134,7 @@ fn readers_get_ids_and_headers_that_are_in_no_file_of_a_node() {
                 let identity = add_user(&site.alice, name, UserRole::Member).await;
                 let bus = program(&site.platform, identity).keys_in(dir.path().join(name));
                 Box::pin(bus.keys().be_ready()).await.unwrap();
-                Box::pin(site.alice.add_member(ROOM, name, RoomRole::Member)).await.unwrap();
+                drop(Box::pin(site.alice.add_member(ROOM, name, RoomRole::Member)).await.unwrap());
                 bus
             };
             let bob = member("bob").await;
