@@ -122,20 +122,20 @@ async fn a_service_may_answer_with_the_headers_of_its_request_and_continues_its_
 }
 
 #[tokio::test]
-async fn a_failed_service_is_an_error_that_quotes_nothing_of_its_handler() {
+async fn a_failed_service_is_an_error_with_the_text_of_its_handler() {
     let (bus, room) = bus_with_room(&sandbox()).await;
     let service = bus.serve(&room).await.unwrap().handler_timeout(Duration::from_millis(200));
     tokio::spawn(service.run(|request| async move {
         match &request.message.body[..] {
             b"hang" => pending().await,
             b"copy" => Ok(Message::new("fine").header("unibus-failed", "true")),
-            _ => Err(std::io::Error::other("a secret")),
+            _ => Err(std::io::Error::other("no such customer")),
         }
     }));
     let reason =
         async |question| bus.request(&room, question, TIMEOUT).await.unwrap_err().service_error().unwrap().reason;
 
-    assert_eq!(reason("fail").await, std::any::type_name::<std::io::Error>());
+    assert_eq!(reason("fail").await, "no such customer");
     assert_eq!(reason("hang").await, "the handler did not finish within 200ms");
     assert_eq!(bus.request(&room, "copy", None).await.unwrap().message.body, "fine");
 }
