@@ -696,9 +696,7 @@ impl FetchResponseBuilder {
             run.filter(|run| run.first_sequence <= sequence).map(|run| run.deliveries)
         };
         let deliveries: Vec<_> = all.clone().map(deliveries_of).collect();
-        if deliveries.iter().all(Option::is_none) {
-            return Ok(all.end);
-        }
+        let Some(first) = deliveries.iter().position(Option::is_some) else { return Ok(all.end) };
         if entry.is_run()
             && deliveries.iter().all(Option::is_some)
             && self.chunk.bytes() + shown_bytes(&entry.bytes) <= self.bytes_max
@@ -710,8 +708,10 @@ impl FetchResponseBuilder {
             return Ok(all.end);
         }
 
-        let singles = entry.split(all.clone()).map_err(|error| undecodable_entry_failure(entry.sequence, &error))?;
-        for (single, deliveries) in singles.iter().zip(deliveries) {
+        let last = deliveries.iter().rposition(Option::is_some).unwrap_or(first);
+        let singles = entry.split(all.start + first as u64..all.start + last as u64 + 1);
+        let singles = singles.map_err(|error| undecodable_entry_failure(entry.sequence, &error))?;
+        for (single, deliveries) in singles.iter().zip(deliveries.into_iter().skip(first)) {
             if let Some(deliveries) = deliveries
                 && !self.add_single(single, deliveries)?
             {
