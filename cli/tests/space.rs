@@ -29,17 +29,17 @@ fn a_work_queue_with_a_quota_is_a_bounded_queue() {
     dev.ok("unibusctl policy quota jobs --room-bytes 8KiB");
 
     let worked = dev.ok(
-        "seq 40 | unibusctl --timeout 5m pub jobs --lines >/dev/null 2>pub.log &
+        "seq 1500 | unibusctl --timeout 5m pub jobs --lines >/dev/null 2>pub.log &
          until grep -q 'waiting: room jobs has no space left' pub.log; do kill -0 $! || exit; sleep 0.1; done
-         unibusctl room info jobs | grep -q 'the room is full' && unibusctl consume jobs work --count 40 --lines && wait $!",
+         unibusctl room info jobs | grep -q 'the room is full' && unibusctl consume jobs work --count 1500 --lines && wait $!",
     );
-    assert_eq!(worked, dev.ok("seq 40"));
+    assert_eq!(worked, dev.ok("seq 1500"));
 }
 
 #[test]
 fn a_work_queue_at_its_limit_makes_publishers_wait_and_deletes_nothing() {
     let dev = Dev::single();
-    for (room, limit) in [("counted", "--retain-messages 10"), ("sized", "--retain-bytes 4KiB")] {
+    for (room, limit) in [("counted", "--retain-messages 10"), ("sized", "--retain-bytes 2KiB")] {
         dev.ok(&format!("unibusctl room create {room} --retain work && unibusctl consumer put {room} work"));
         dev.ok(&format!("seq 30 | unibusctl pub {room} --lines && unibusctl room update {room} {limit}"));
 

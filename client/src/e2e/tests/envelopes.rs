@@ -218,7 +218,8 @@ fn p7_neither_a_node_nor_a_member_with_the_key_can_change_a_record() {
     };
     let record = two.record.clone().unwrap().0;
 
-    let changes: [&dyn Fn(&mut Vec<RunItem>); 10] = [
+    type Change<'a> = &'a dyn Fn(&mut Vec<RunItem>);
+    let changes: [Change; 10] = [
         &|items| items[1].ciphertext = forge(1),
         &|items| items[2].ciphertext = forge(2),
         &|items| items.push(RunItem { ciphertext: forge(3), ..record.items[0].clone() }),

@@ -197,7 +197,8 @@ fn a_malformed_record_is_refused_whole() {
         change(&mut run);
         messages_of(&run)[..2].to_vec()
     }));
-    let changes: [&dyn Fn(&mut [OutgoingMessage]); 4] = [
+    type Change<'a> = &'a dyn Fn(&mut [OutgoingMessage]);
+    let changes: [Change; 4] = [
         &|messages| messages[1].run_position = Some(2),
         &|messages| messages[1].headers = run(1..2).items.remove(0).headers,
         &|messages| messages[0].body = [&messages[0].body[..], &[0x78, 1]].concat().into(),
