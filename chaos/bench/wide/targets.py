@@ -39,6 +39,10 @@ def share_of(other: str, row: str, least: float) -> list[Target]:
 
 # These are gains over 0.4.0. Delete them when a later version becomes the last release, and the floor takes over.
 GAINS = [
+    *beside(LAST, "pipe", 1.5, (GO,)),
+    *beside(LAST, "pipe-128", 2, (GO,)),
+    # That is 250 bytes for a message of 128 B.
+    *beside(LAST, "disk", 2.9, (GO,)),
     *beside(LAST, "keyed", 3),
     *beside(LAST, "relay", 2),
     *beside(LAST, "delay100", 5, (GO,)),
