@@ -31,6 +31,8 @@ pub async fn messages(trial: &Trial<'_>) -> Checked {
             let mut found = driver.read(room).await?;
             for message in found.iter_mut().filter_map(Value::as_object_mut) {
                 message.remove("position").ok_or("a message has no position")?;
+                // A driver may leave a missing id out, or write null.
+                message.retain(|field, value| !(field == "id" && value.is_null()));
             }
             same_list(&format!("the messages of {room}"), &found, messages)?;
         }
