@@ -1,4 +1,4 @@
-//! What nodes see of a message whose headers and id are encrypted in its [`Envelope`](crate::v1::Envelope). The protocol is
+//! The visible parts of a message whose headers and id are encrypted in its [`Envelope`](crate::v1::Envelope). The protocol is
 //! in `docs/internals/encryption.md`.
 
 use crate::request::{ASK, BUSY, DIRECT, INVITE, OFFER, OFFSET, PART, REPLY, REQUEST, TO};

@@ -41,7 +41,7 @@ def share_of(other: str, row: str, least: float) -> list[Target]:
 GAINS = [
     *beside(LAST, "pipe", 1.5, (GO,)),
     *beside(LAST, "pipe-128", 2, (GO,)),
-    # That is 250 bytes for a message of 128 B.
+    # This ratio allows 250 bytes for a message of 128 B.
     *beside(LAST, "disk", 2.9, (GO,)),
     *beside(LAST, "keyed", 3),
     *beside(LAST, "relay", 2),

@@ -63,7 +63,7 @@ pub struct Received {
     /// True if the nodes have accepted the message as a copy from a backup whose headers name the original sender.
     #[doc(hidden)]
     pub restores_sender: bool,
-    /// What the SDK needs to decrypt the message, or to encrypt the reason of its failure.
+    /// The data with which the SDK decrypts the message, or encrypts the reason of its failure.
     #[doc(hidden)]
     pub seal: Seal,
 }

@@ -1,4 +1,4 @@
-//! What a received message of an encrypted room carries for the SDK, before and after it is decrypted.
+//! The encryption state of a received message, before and after it is decrypted.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};

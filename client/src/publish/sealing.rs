@@ -30,7 +30,7 @@ const SEAL_BATCH_SIZE: usize = RUN_MESSAGES_MAX;
 /// Maximum size of the plaintexts of a run with several messages. The record has their headers twice, so it is then within its
 /// limit. The signature is a small part of that much work.
 const RUN_PLAINTEXT_BYTES_MAX: usize = (RUN_BYTES_MAX - RUN_HEAD_BYTES_MAX) / 2;
-/// What a message counts in a run beyond its size, and each of its headers again. It covers salts, tags and hashed values.
+/// Bytes that a run counts for each message and each header beyond their size. They cover salts, tags and hashed values.
 const FRAMING_BYTES: usize = 32;
 /// Round-trip time up to which the messages of requests are paced. A longer wait would cost more than the signatures of
 /// a full run.

@@ -19,7 +19,7 @@ const NONCE_BYTES: usize = 24;
 /// Stands for a reason that cannot be decrypted.
 pub(crate) const UNREADABLE_REASON: &str = "encrypted, and this device cannot read its message";
 
-/// What a reader of a message needs to encrypt and decrypt the reasons of its failures.
+/// The key with which a reader of a message encrypts and decrypts the reasons of its failures.
 #[derive(Clone, Debug)]
 pub(crate) struct ReasonKey {
     pub seed: ReasonSeed,

@@ -17,7 +17,7 @@ const TAG_BYTES: usize = 16;
 
 /// A message that is ready for the encryption of its run.
 pub struct RunPlaintext {
-    /// What is encrypted.
+    /// The content to encrypt.
     pub envelope: Envelope,
     /// The headers that nodes get.
     pub shown_headers: Vec<Header>,

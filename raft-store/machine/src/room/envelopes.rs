@@ -28,7 +28,7 @@ const NAMING_CHANGES_MAX: usize = 16;
 /// Precision of [`RoomRow::named_ids_ms`]. Within this time, further delayed messages need not write the room's row.
 const NAMED_IDS_STEP_MS: u64 = 10_000;
 
-/// What an encrypted message or schedule shows beside its ciphertext.
+/// The fields that an encrypted message or schedule shows beside its ciphertext.
 pub(crate) struct Outside<'a> {
     pub has_envelope: bool,
     pub naming_key: u64,
