@@ -5,7 +5,7 @@
 //! erases or withholds a message of a run splits the record first, and then treats that message like any other.
 
 use std::ops::Range;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::{DecodeError, Message};
@@ -157,6 +157,15 @@ pub fn split_records(messages: Vec<OutgoingMessage>) -> Result<Vec<OutgoingMessa
 impl StoredDelivery {
     /// Returns the messages of this entry whose sequences are `wanted`, each as an entry of its own.
     pub fn split(&self, wanted: Range<u64>) -> Result<Vec<Self>, DecodeError> {
+        self.split_with(wanted, |items| Tree::over(items).map(Arc::new))
+    }
+
+    /// Like [`split`](Self::split), for a caller that may have kept the tree over the run's items.
+    pub fn split_with(
+        &self,
+        wanted: Range<u64>,
+        tree_over: impl FnOnce(&[RunItem]) -> Option<Arc<Tree>>,
+    ) -> Result<Vec<Self>, DecodeError> {
         let Range { start: first, end } = self.sequences();
         let wanted = wanted.start.max(first)..wanted.end.min(end);
         if wanted.is_empty() || !self.is_run() {
@@ -167,7 +176,7 @@ impl StoredDelivery {
             return Err(decode_error("a run that is followed by another entry"));
         };
         let run = SealedRun::decode(stored.sealed)?;
-        let tree = Tree::over(&run.items).filter(|_| run.items.len() as u64 == end - first);
+        let tree = tree_over(&run.items).filter(|_| run.items.len() as u64 == end - first);
         let tree = tree.ok_or_else(|| decode_error("a run whose items do not match its count"))?;
         let single = |sequence: u64| {
             let position = (sequence - first) as usize;

@@ -42,6 +42,7 @@ mod pace;
 pub mod repair;
 pub mod replica;
 pub mod rounds;
+mod run_trees;
 pub mod segment;
 pub mod snapshot;
 pub mod space;

@@ -19,6 +19,7 @@ use crate::env::Env;
 use crate::error::StoreError;
 use crate::faults::Faults;
 use crate::repair::Repair;
+use crate::run_trees::RunTrees;
 use crate::segment::{FileOwner, Segments};
 use crate::snapshot::{Manifest, SnapshotData, Snapshots};
 use crate::store::StoreConfig;
@@ -88,6 +89,7 @@ pub struct Replica<E: Env> {
     pub(crate) owner: FileOwner,
     state: RwLock<State>,
     pub(crate) segments: Segments<E>,
+    pub(crate) run_trees: RunTrees,
     pub(crate) snapshots: Snapshots<E>,
     applied: Watched<E, u64>,
     events: Mutex<Option<mpsc::Sender<Arc<AppliedEntry>>>>,
@@ -201,6 +203,7 @@ impl<E: Env> Replica<E> {
             log_bytes_since_checkpoint: AtomicU64::new(0),
             damage,
             is_rewrite_stuck: AtomicBool::new(false),
+            run_trees: RunTrees::default(),
         })
     }
 

@@ -22,6 +22,9 @@ pub enum Runs {
     Split,
     /// A run is one entry if the read covers all its messages, and none of them is erased.
     Whole,
+    /// Like `Whole`, but the first and the last run may reach beyond the read, and below the room's floor. This saves
+    /// their hashing for a caller that only looks at headers. Such entries must not leave the node.
+    Overhanging,
 }
 
 impl<E: Env> Group<E> {
@@ -79,6 +82,8 @@ impl<E: Env> Group<E> {
         bytes_max: usize,
         runs: Runs,
     ) -> Result<Vec<StoredDelivery>, TimelineError> {
+        // A run must not reach into a gap, whose entries are deleted.
+        let runs = if runs == Runs::Overhanging && !plan.gaps.is_empty() { Runs::Whole } else { runs };
         let mut found = Vec::new();
         let mut bytes_left = bytes_max;
         let mut next = plan.range.start;
@@ -136,10 +141,14 @@ impl<E: Env> Group<E> {
         let mut bytes = 0;
         for record in records {
             let all = record.sequences();
-            let is_covered = range.start <= all.start && all.end <= range.end;
+            let is_wanted_whole = match runs {
+                Runs::Split => !record.is_run(),
+                Runs::Whole => range.start <= all.start && all.end <= range.end,
+                Runs::Overhanging => true,
+            };
             let has_erased =
                 erased.range(all).next().is_some() && !(record.is_run() && mutants::is("erased-in-run-served"));
-            if is_covered && !has_erased && (runs == Runs::Whole || !record.is_run()) {
+            if is_wanted_whole && !has_erased {
                 deliveries.push(record);
                 continue;
             }
@@ -147,7 +156,9 @@ impl<E: Env> Group<E> {
             if bytes > bytes_max {
                 break;
             }
-            for mut single in record.split(range.clone()).map_err(undecodable)? {
+            let trees = &self.0.replica.run_trees;
+            let singles = record.split_with(range.clone(), |items| trees.get_or_build((room, record.sequence), items));
+            for mut single in singles.map_err(undecodable)? {
                 if has_erased && erased.contains(&single.sequence.0) {
                     single.bytes = expired(&single.bytes).map_err(undecodable)?;
                 }

@@ -73,6 +73,7 @@ async fn a_read_splits_the_records_in_which_it_begins_or_ends() {
     assert_eq!(whole(5, 12).await, "5 6 7-14 15 16");
     assert_eq!(whole(3, 4).await, "3-6");
     assert_eq!(whole(9, 2).await, "9 10");
+    assert_eq!(describe(read(&lab, 1, 5, (1 << 20, 4), Runs::Overhanging).await), "3-6 7-14");
 
     let singles = read_all(&lab, 1, 1, Runs::Split).await;
     assert_eq!(describe(singles.clone()), "1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17");
@@ -96,6 +97,7 @@ async fn erased_and_deleted_messages_leave_their_records_and_the_others_stay_the
     before.retain(|entry| entry.sequence != 9);
     let check = async |lab: &Lab, node| {
         assert_eq!(describe(read_all(lab, node, 5, Runs::Whole).await), "5 6 7 8 (9) 10 11 12 13 14 15 16-17");
+        assert_eq!(describe(read(lab, node, 8, (1 << 20, 3), Runs::Overhanging).await), "8 (9) 10");
         let mut singles = read_all(lab, node, 5, Runs::Split).await;
         singles.retain(|entry| entry.sequence != 9);
         assert_eq!(singles, before, "node {node}");

@@ -26,18 +26,22 @@ impl<E: Env> Service<E> {
         let replica = self.shards().group(permit.shard)?;
         let order = replica.view(|machine| machine.consumer_order(permit.room, user, name));
         let Some((header, first_sequence)) = order else { return Ok(None) };
-        let read = self.read_records(permit.shard, permit.room, first_sequence, PAGE_BYTES_MAX, count_max, Runs::Whole);
+        let read =
+            self.read_records(permit.shard, permit.room, first_sequence, PAGE_BYTES_MAX, count_max, Runs::Overhanging);
         let found = match read.await {
             Ok(found) => found,
             // Retention removed them since: the caller finds out, and asks again.
             Err(failure) if failure.code == ErrorCode::OutOfRange => Vec::new(),
             Err(failure) => return Err(failure),
         };
-        let mut hashes = Vec::with_capacity(found.len());
+        let wanted = first_sequence..first_sequence + count_max as u64;
+        let mut hashes = Vec::with_capacity(count_max);
         for stored in &found {
-            let jobs = job_headers(stored)?;
-            hashes
-                .extend(jobs.iter().map(|headers| ordering_key_hash(headers.as_deref().unwrap_or_default(), &header)));
+            for (sequence, headers) in stored.sequences().zip(job_headers(stored)?) {
+                if wanted.contains(&sequence) {
+                    hashes.push(ordering_key_hash(&headers.unwrap_or_default(), &header));
+                }
+            }
         }
         Ok(Some(EntryKeys { header, first_sequence, hashes }))
     }
