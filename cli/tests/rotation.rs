@@ -356,3 +356,19 @@ fn a_new_key_is_told_how_to_get_its_inherited_jobs() {
     assert_eq!(dev.ok(&format!("unibusctl {remedy}")), "billing\tall\n");
     assert_eq!(work(&dev, "billing"), "old");
 }
+
+#[test]
+fn the_ids_of_a_guest_outlive_its_rotations() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create inbox --guests && unibusctl service new billing");
+    dev.ok("unibusctl grant add billing publish inbox");
+    let publish = with("billing", "pub inbox once --id first");
+    dev.ok(&publish);
+
+    // The first rotation makes a keeper and a user key, and the second one only a device.
+    for options in ["--yes", "--leaked --yes"] {
+        dev.ok(&format!("unibusctl service rotate billing {options} && {publish}"));
+    }
+
+    assert_eq!(dev.ok("unibusctl sub inbox --from earliest --until-end --raw"), "once");
+}

@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use unibus_host::files::{Identity, Profile, PublicCard};
+use unibus_host::files::{CredentialBundle, Identity, Profile, PublicCard};
 use unibus_proto::v1::DeviceKind;
 use zeroize::Zeroizing;
 
@@ -84,4 +84,14 @@ fn an_identity_opens_whether_or_not_a_mark_was_sealed_into_its_passphrase() {
         assert_eq!(opened.device_id(), alice().device_id());
     }
     assert!(Identity::load_with(&path, || Some(Zeroizing::new("another one".into()))).is_err());
+}
+
+#[test]
+fn a_bundle_keeps_the_guest_secret_of_an_earlier_device() {
+    let later = Identity::generate("alice".parse().unwrap(), DeviceKind::Person, 8, |bytes| bytes.fill(9));
+    let text = CredentialBundle::new(later.with_guest_secret_of(&alice()), String::new(), Vec::new()).to_text();
+
+    let found = CredentialBundle::parse(Path::new("bundle"), &text).unwrap().identity.guest_secret();
+
+    assert_eq!(hex::encode(*found), "666590d3fb2c3cc2c0201573c3c1944e75136d8d10f4e43497e02e81bc4515aa");
 }

@@ -160,7 +160,8 @@ impl Keeper {
             let info = [&cluster.0[..], &created_ms.to_be_bytes(), &[index]].concat();
             secret.copy_from_slice(&derive_secret(&keeper.device_key, &info));
         };
-        keeper.add_device(cluster, created_ms, fill, |_| {}).expect("a keeper has the user key")
+        let device = keeper.add_device(cluster, created_ms, fill, |_| {}).expect("a keeper has the user key");
+        device.with_guest_secret_of(keeper)
     }
 
     async fn load_service_devices(&self) -> Result<ServiceDevices, Error> {

@@ -5,7 +5,9 @@ package credentials
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"crypto/x509"
+	"encoding/hex"
 	"encoding/json"
 	"encoding/pem"
 	"errors"
@@ -195,6 +197,13 @@ func assemble(content bundle, identityPath string) (*Credentials, error) {
 	}
 	if found.Identity, err = parseIdentity(content.Identity); err != nil {
 		return nil, fmt.Errorf("identity: %w", err)
+	}
+	if content.GuestSecret != "" {
+		secret, err := hex.DecodeString(content.GuestSecret)
+		if err != nil || len(secret) != sha256.Size {
+			return nil, errors.New("guest_secret: found other text, expected 64 hexadecimal digits")
+		}
+		found.Identity.InheritedGuestSecret = secret
 	}
 
 	// An environment file has no line breaks in values, so people write them as \n.

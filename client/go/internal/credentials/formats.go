@@ -69,7 +69,8 @@ type bundle struct {
 	Root     string
 	Access   access.KnownHead
 
-	EndedKeys signed.EndedKeys `json:"ended_keys"`
+	GuestSecret string           `json:"guest_secret"`
+	EndedKeys   signed.EndedKeys `json:"ended_keys"`
 }
 
 // parseRoot accepts a fingerprint as unibusctl prints it, in any case and with any white space or colons.

@@ -183,7 +183,7 @@ func (k *Keys) namerFrom(ctx context.Context, room string, answer *v1.GetNamingK
 }
 
 func (k *Keys) guestNamingKey(room string) []byte {
-	return derive(k.identity.Signer.Seed(), "names"+string(k.cluster)+room)
+	return derive(k.identity.GuestSecret(), "names"+string(k.cluster)+room)
 }
 
 // openNamingKeyring verifies the keyring that nodes show, and returns it with the room's roster. The keyring is nil if

@@ -1,6 +1,9 @@
 package e2e
 
 import (
+	"bytes"
+	"crypto/ed25519"
+	"encoding/hex"
 	"errors"
 	"testing"
 	"testing/synctest"
@@ -106,5 +109,20 @@ func TestReadableHashesAreSentOnlyWhileARoomMayNeedThem(t *testing.T) {
 				t.Errorf("hides_ids %v: found %v before and %v after the time", hidesIDs, before, after)
 			}
 		})
+	}
+}
+
+func TestAGuestKeepsItsKeyWithAnInheritedSecret(t *testing.T) {
+	w := newWorld(t, stored())
+	earlier := &signed.Identity{Signer: ed25519.NewKeyFromSeed(bytes.Repeat([]byte{2}, ed25519.SeedSize))}
+	if found := hex.EncodeToString(earlier.GuestSecret()); found != "666590d3fb2c3cc2c0201573c3c1944e75136d8d10f4e43497e02e81bc4515aa" {
+		t.Errorf("found the secret %s, expected that of the Rust SDK", found)
+	}
+
+	later := w.user("eve")
+	w.eve.identity.InheritedGuestSecret = earlier.GuestSecret()
+	later.identity.InheritedGuestSecret = earlier.GuestSecret()
+	if w.orderingKey(later) != w.orderingKey(w.eve) {
+		t.Error("the devices have different keys")
 	}
 }

@@ -2,6 +2,7 @@ package signed
 
 import (
 	"crypto/ed25519"
+	"crypto/sha256"
 	"fmt"
 
 	v1 "unibus/v1"
@@ -19,6 +20,17 @@ type Identity struct {
 
 	Signer      ed25519.PrivateKey
 	CurveSecret []byte
+	// InheritedGuestSecret is nil unless a bundle has the guest secret of another device.
+	InheritedGuestSecret []byte
+}
+
+// GuestSecret returns the secret for ids and headers in rooms of which the user is a guest.
+func (i *Identity) GuestSecret() []byte {
+	if i.InheritedGuestSecret != nil {
+		return i.InheritedGuestSecret
+	}
+	own := sha256.Sum256(append([]byte("unibus/guest/v1"), i.Signer.Seed()...))
+	return own[:]
 }
 
 // Format keeps the secret keys out of logs.

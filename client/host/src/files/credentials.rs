@@ -48,6 +48,9 @@ struct BundleJson {
     root: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     access: Option<KnownHead>,
+    /// In hexadecimal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    guest_secret: Option<String>,
     /// Only in bundles of version 0.4.
     #[serde(default, skip_serializing)]
     ended_keys: EndedKeys,
@@ -56,6 +59,7 @@ struct BundleJson {
 impl Drop for BundleJson {
     fn drop(&mut self) {
         self.identity.zeroize();
+        self.guest_secret.zeroize();
     }
 }
 
@@ -96,7 +100,12 @@ impl CredentialBundle {
         let mut content: BundleJson = serde_json::from_slice(&json)
             .map_err(|_| malformed("the bundle lacks its identity, certificate authority or nodes"))?;
         let root = content.root.as_deref().map(str::parse::<Root>).transpose().map_err(|why| malformed(&why))?;
-        let identity = Identity::parse(source, &content.identity, || None)?;
+        let mut identity = Identity::parse(source, &content.identity, || None)?;
+        if let Some(digits) = &content.guest_secret {
+            let secret = identity.inherited_guest_secret.insert(Zeroizing::default());
+            hex::decode_to_slice(digits, &mut **secret)
+                .map_err(|_| malformed("guest_secret is not 64 hexadecimal digits"))?;
+        }
         Ok(Self {
             identity: identity.with_root(root).with_access_head(content.access).with_ended_keys(&content.ended_keys),
             ca: std::mem::take(&mut content.ca),
@@ -119,6 +128,7 @@ impl CredentialBundle {
             trust: self.trust.clone(),
             root: self.identity.root().map(|root| root.to_string()),
             access: self.identity.access_head(),
+            guest_secret: self.identity.inherited_guest_secret.as_deref().map(hex::encode),
             ended_keys: EndedKeys::default(),
         };
         let json = Zeroizing::new(serde_json::to_vec(&content).expect("strings always serialize"));

@@ -16,10 +16,12 @@ use super::{
 };
 use unibus_proto::ended::EndedKeys;
 use unibus_proto::id::{ClusterId, DeviceId, Handle};
+use unibus_proto::run::hash_parts;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{ActorProof, DeviceBundle, DeviceKind, DeviceList, DeviceName, Signed};
 
 const FORMAT: &str = "unibus.identity.v1";
+const GUEST_SECRET_PREFIX: &[u8] = b"unibus/guest/v1";
 
 /// A user's key and one of the user's devices.
 ///
@@ -46,6 +48,8 @@ pub struct Identity {
     root: Option<Root>,
     access_head: Option<KnownHead>,
     ended_keys: EndedKeys,
+    /// The guest secret, if it comes from another device.
+    pub(super) inherited_guest_secret: Option<Zeroizing<[u8; 32]>>,
 }
 
 /// The proof that a device belongs to its user.
@@ -142,6 +146,7 @@ impl Identity {
             root: None,
             access_head: None,
             ended_keys: EndedKeys::default(),
+            inherited_guest_secret: None,
         }
     }
 
@@ -203,6 +208,21 @@ impl Identity {
     pub fn with_ended_keys(mut self, ended: &EndedKeys) -> Self {
         self.ended_keys.merge(ended);
         self
+    }
+
+    /// Returns the secret from which this device derives its keys for ids and headers in rooms of which it is a guest.
+    #[doc(hidden)]
+    pub fn guest_secret(&self) -> Zeroizing<[u8; 32]> {
+        let own = || Zeroizing::new(hash_parts(&[GUEST_SECRET_PREFIX, self.device_key.as_bytes()]));
+        self.inherited_guest_secret.clone().unwrap_or_else(own)
+    }
+
+    /// Takes over the guest secret of `other`, so that the ids and ordering keys of both devices are equal. A credential
+    /// bundle stores it, but an identity file does not.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_guest_secret_of(self, other: &Self) -> Self {
+        Self { inherited_guest_secret: Some(other.guest_secret()), ..self }
     }
 
     /// Returns the user's private key, if this device has it.
@@ -273,6 +293,7 @@ impl Identity {
             root: None,
             access_head: None,
             ended_keys: EndedKeys::default(),
+            inherited_guest_secret: None,
         })
     }
 

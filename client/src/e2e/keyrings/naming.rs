@@ -102,7 +102,7 @@ impl Keyrings {
             }
             if !self.is_member(&rooms[room]) {
                 let info = [&b"names"[..], &self.client.cluster_id().0, &room.0];
-                let key = derive_secret(identity.device_key.as_bytes(), &info);
+                let key = derive_secret(&identity.guest_secret()[..], &info);
                 return Ok(self.describe_naming_key(&rooms[room], &key, None, &answer));
             }
 

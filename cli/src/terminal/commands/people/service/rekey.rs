@@ -119,6 +119,9 @@ async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
     };
     let mut identity = keeper_identity(name.clone(), kind, now_ms(), fill);
     identity.owner = owner;
+    if let Some((earlier, _)) = &rotation.old_identity {
+        identity = identity.with_guest_secret_of(earlier);
+    }
     Ok(identity)
 }
 
