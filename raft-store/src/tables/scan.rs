@@ -10,7 +10,7 @@ use super::overlay::Overlay;
 use crate::tree::TreeRow;
 
 /// Minimum and maximum number of rows per read of the tree. The first read asks for the caller's limit, clamped to this
-/// range.
+/// range, and each further one for twice as many.
 const ROWS_PER_READ_BOUNDS: (usize, usize) = (4, 512);
 
 /// The rows of the tree in a range, page by page.
@@ -31,7 +31,7 @@ impl TreeRange<'_> {
             if let Some((last, _)) = page.last() {
                 self.from = [last, &[0][..]].concat();
             }
-            self.page_rows = ROWS_PER_READ_BOUNDS.1;
+            self.page_rows = (2 * self.page_rows).min(ROWS_PER_READ_BOUNDS.1);
             self.page = page.into_iter();
         }
         Ok(self.page.next())
@@ -58,19 +58,17 @@ pub(super) fn merge_layers(
         TreeRange { tree, from: from.to_vec(), to, page: vec![].into_iter(), page_rows, has_more_pages: true };
     let [mut newest, mut older] =
         layers.map(|layer| layer.into_iter().flat_map(|layer| layer.range(from, to)).peekable());
-    let mut stored = range.next()?;
+    let mut stored: Option<TreeRow> = None;
     let mut rows = vec![];
     let mut leading_deletions = 0;
     while rows.len() < limit {
+        // The tree is not read ahead, because the row after the last wanted one may cost another page.
+        if stored.is_none() {
+            stored = range.next()?;
+        }
         let keys = [newest.peek().map(|row| row.0), older.peek().map(|row| row.0), stored.as_ref().map(|row| &row.0)];
         let Some(key) = keys.into_iter().flatten().min().cloned() else { break };
-        let in_tree = match stored.take_if(|row| row.0 == key) {
-            Some((_, value)) => {
-                stored = range.next()?;
-                Some(value)
-            }
-            None => None,
-        };
+        let in_tree = stored.take_if(|row| row.0 == key).map(|(_, value)| value);
         let (in_older, in_newest) = (take_change_for_key(&mut older, &key), take_change_for_key(&mut newest, &key));
         match in_newest.or(in_older).unwrap_or(in_tree) {
             Some(value) => rows.push((key, value)),

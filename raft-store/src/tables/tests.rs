@@ -1,5 +1,6 @@
 use std::ops::Bound;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::RwLock;
 use proptest::prelude::*;
@@ -125,6 +126,40 @@ impl Both {
             Change::Seal => {}
         }
     }
+}
+
+/// A tree that counts the rows that its scans return.
+struct CountingTree {
+    tree: Arc<MemoryTree>,
+    scanned: AtomicUsize,
+}
+
+impl TreeRead for CountingTree {
+    fn get(&self, key: &[u8]) -> std::io::Result<Option<Bytes>> {
+        self.tree.get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: Option<&[u8]>, limit: usize) -> std::io::Result<Vec<TreeRow>> {
+        self.tree.scan(from, to, limit).inspect(|rows| _ = self.scanned.fetch_add(rows.len(), Ordering::Relaxed))
+    }
+}
+
+#[test]
+fn a_scan_reads_no_more_of_the_tree_than_it_needs() {
+    let mut both = Both::new();
+    (1..=250).for_each(|key| both.step(&Change::Put(key, 1)));
+    both.step(&Change::Seal);
+    both.step(&Change::Written);
+    let tree = Arc::new(CountingTree { tree: both.tree, scanned: AtomicUsize::new(0) });
+    let rows = CheckedRows::new(tree.clone(), Seal::new(OWNER));
+    let mut tables = Tables::new(rows, both.checkpoint.0, 2_000, Faults::default());
+
+    assert_eq!(tables.scan(&[1], &[0xff], 32).len(), 32);
+    assert_eq!(tree.scanned.swap(0, Ordering::Relaxed), 32);
+
+    tables.delete(&[5]);
+    assert_eq!(tables.scan(&[1], &[0xff], 32).len(), 32);
+    assert_eq!(tree.scanned.load(Ordering::Relaxed), 32 + 64, "the deleted row costs a second read");
 }
 
 fn over(tree: &Arc<MemoryTree>, sum: RowSum) -> Tables {
