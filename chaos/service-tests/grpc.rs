@@ -325,6 +325,30 @@ fn reason(status: &tonic::Status) -> String {
 }
 
 #[test]
+fn a_request_with_too_many_items_is_refused_before_it_is_decoded() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.many").await;
+        let messages = vec![OutgoingMessage::default(); 100_001];
+        let many = PublishRequest { messages, ..alice.publish_request(&room, 2, &[]) };
+        let is_counted = |status: &tonic::Status| {
+            reason(status) == "INVALID" && status.message().contains("more than 100000 nested messages")
+        };
+        let mut client = MessageServiceClient::new(node::routes(cluster.service(1)));
+
+        let status = client.publish(authorized(&alice, many.clone())).await.expect_err("too many");
+        assert!(is_counted(&status), "{status}");
+
+        let requests = stream::iter([alice.publish_request(&room, 1, &["small"]), many]);
+        let mut answers = client.publish_stream(authorized(&alice, requests)).await.unwrap().into_inner();
+        assert_eq!(answers.next().await.expect("the first").expect("stored").outcomes.len(), 1);
+        let status = answers.next().await.expect("why it ends").expect_err("too many");
+        assert!(is_counted(&status), "{status}");
+    });
+}
+
+#[test]
 fn what_the_grpc_library_refuses_has_a_reason_too() {
     simulate(async {
         let cluster = Cluster::start(1).await;

@@ -1,5 +1,6 @@
 //! The middleware that every gRPC request passes before its message is read. It refuses the users of a closed cluster,
-//! authenticates the caller, and enforces the deadline and the connection's limits. New RPCs are covered automatically.
+//! authenticates the caller, and enforces the deadline, the connection's limits and the limit on a request's items. New
+//! RPCs are covered automatically.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -23,6 +24,7 @@ use unibus_proto::progress::{CALL_DURATION_MAX, HEADER};
 use unibus_raft_store::env::{Env, sleep};
 
 use super::connection::{Connection, SignInPermit};
+use super::items::limit_items;
 use super::progress::{CallActivity, ProgressSchedule, ResponseKind, with_progress_frames};
 use super::status::with_api_error_details;
 use super::{LocalCaller, to_status};
@@ -127,7 +129,7 @@ pub(super) async fn admit_request<E: Env>(
     let rpc = RpcKind::of(request.uri().path());
     let wants_progress = request.headers().contains_key(HEADER);
     let activity = CallActivity::default();
-    let mut request = request.map(|body| activity.observe_request_body(body));
+    let mut request = limit_items(request.map(|body| activity.observe_request_body(body)));
     request.extensions_mut().insert(activity.clone());
     let connection =
         request.extensions().get::<Connection>().filter(|_| rpc == RpcKind::Stream(ResponseKind::ServerStream));

@@ -17,6 +17,7 @@ mod erasure;
 mod gate;
 mod grants;
 mod invitations;
+mod items;
 mod keyrings;
 mod keys;
 mod messages;

@@ -12,6 +12,9 @@ type Metadata = std::collections::HashMap<String, String>;
 
 /// The `domain` in the `ErrorInfo` of every error of this API.
 const ERROR_DOMAIN: &str = "unibus";
+/// Number of bytes that are kept at each end of a long error message. A status travels in headers, of which gRPC
+/// libraries accept 8 to 16 KiB, and holds its message twice.
+const MESSAGE_END_BYTES: usize = 1 << 10;
 
 /// Converts a failure to a status with an `ErrorInfo` (reason, domain, metadata `outcome`, `retry` and facts) and,
 /// where waiting helps, a `RetryInfo`.
@@ -25,7 +28,17 @@ pub fn to_status(failure: Failure) -> Status {
     if let Some(wait) = failure.retry_after {
         details.set_retry_info(Some(wait));
     }
-    Status::with_error_details(Code::from(failure.code.grpc() as i32), failure.message, details)
+    Status::with_error_details(Code::from(failure.code.grpc() as i32), shorten(failure.message), details)
+}
+
+/// Leaves out the middle of a message that quotes a long value. Its beginning has the step, and its end the remedy.
+fn shorten(message: String) -> String {
+    if message.len() <= 2 * MESSAGE_END_BYTES {
+        return message;
+    }
+    let head = &message[..message.floor_char_boundary(MESSAGE_END_BYTES)];
+    let tail = &message[message.ceil_char_boundary(message.len() - MESSAGE_END_BYTES)..];
+    format!("{head}[...]{tail}")
 }
 
 /// Converts an error status from tonic, which has no details, to a status with this API's error details.
@@ -90,6 +103,14 @@ mod tests {
         }
         let plain = Failure::from(Reject::new(ErrorCode::Forbidden, "why"));
         assert_eq!((plain.to_message().cause, plain.facts), (String::new(), Vec::new()));
+    }
+
+    #[test]
+    fn a_message_that_quotes_a_long_value_keeps_its_step_and_its_remedy() {
+        let status = to_status(Failure::invalid(format!("drain: no node {}; list the nodes", "€".repeat(1 << 20))));
+        let message = status.message();
+        assert!(message.starts_with("drain: no node €") && message.ends_with("€; list the nodes"));
+        assert!(message.len() < 3 * MESSAGE_END_BYTES);
     }
 
     #[test]
