@@ -1,35 +1,33 @@
 //! Limits the work of parsing an organisation file.
 //!
-//! The TOML parser builds a tree of the whole file before anything is validated. That takes about 1.3 KiB for a table
-//! and up to 200 bytes for any other token, however short they are, so the size of a file does not bound its cost.
-//! Characters are counted instead. Those in strings and comments count too, which can only overestimate the cost.
+//! The TOML parser builds a tree of the whole file before anything is validated. That takes about 100 bytes for a token
+//! and 1.2 KiB for a table, however short they are, so the size of a file does not bound its cost. The parser's own
+//! lexer counts them first, and keeps nothing.
+
+use toml_parser::Source;
+use toml_parser::lexer::TokenKind;
 
 use crate::base::output::thousands;
 
-/// Maximum number of the characters `[`, `{` and `.`, each of which can begin a table. An exported room has about nine.
-const TABLE_MARKS_MAX: usize = 1_000_000;
-/// Maximum number of ASCII spaces, line ends and punctuation marks, each of which can end a token. An exported room has
-/// about 45.
-const SEPARATORS_MAX: usize = 5_000_000;
+/// Maximum number of tokens in a file. An exported room has about 90.
+const TOKENS_MAX: usize = 10_000_000;
+/// Number of tokens that `[`, `{` and `.` count as, since each can begin a table.
+const TOKENS_PER_TABLE: usize = 10;
 
-/// Fails if parsing `text` could take too much memory. It reads no further than the first character beyond a limit.
+/// Fails if parsing `text` could take too much memory. It reads no further than the first token beyond the limit.
 pub fn check_complexity(text: &str) -> Result<(), String> {
-    let exceeded =
-        |limit: usize, what: &str| Err(format!("the file exceeds the limit of {} {what}", thousands(limit as u64)));
-    let mut table_marks = 0;
-    let mut separators = 0;
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_' | b'-' | 0x80.. => continue,
-            b'[' | b'{' | b'.' => table_marks += 1,
-            _ => {}
-        }
-        separators += 1;
-        if table_marks > TABLE_MARKS_MAX {
-            return exceeded(TABLE_MARKS_MAX, "opening brackets and dots");
-        }
-        if separators > SEPARATORS_MAX {
-            return exceeded(SEPARATORS_MAX, "spaces, line ends and punctuation marks");
+    let mut tokens = 0;
+    for token in Source::new(text).lex() {
+        tokens += match token.kind() {
+            TokenKind::LeftSquareBracket | TokenKind::LeftCurlyBracket | TokenKind::Dot => TOKENS_PER_TABLE,
+            TokenKind::Eof => 0,
+            _ => 1,
+        };
+        if tokens > TOKENS_MAX {
+            return Err(format!(
+                "the file exceeds the limit of {} TOML tokens, in which each table counts as {TOKENS_PER_TABLE}",
+                thousands(TOKENS_MAX as u64)
+            ));
         }
     }
     Ok(())
@@ -40,13 +38,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_may_reach_each_limit_but_not_exceed_it() {
-        for (item, limit, words) in
-            [("a.", TABLE_MARKS_MAX, "1,000,000 opening"), (",", SEPARATORS_MAX, "5,000,000 spaces")]
-        {
-            assert_eq!(check_complexity(&item.repeat(limit)), Ok(()));
-            assert!(check_complexity(&item.repeat(limit + 1)).unwrap_err().contains(words));
-        }
+    fn tables_and_other_tokens_share_one_limit() {
+        let full = ".".repeat(TOKENS_MAX / TOKENS_PER_TABLE - 1) + &",".repeat(TOKENS_PER_TABLE);
+        assert_eq!(check_complexity(&full), Ok(()));
+        assert!(check_complexity(&(full + ",")).unwrap_err().contains("10,000,000 TOML tokens"));
+    }
+
+    #[test]
+    fn a_string_or_a_comment_is_one_token() {
+        let marks = "{".repeat(TOKENS_MAX / TOKENS_PER_TABLE + 1);
+        assert_eq!(check_complexity(&format!("body = '{marks}' # {marks}")), Ok(()));
     }
 
     #[test]
