@@ -62,8 +62,8 @@ fn apply_counts_before_it_parses_or_changes() {
     let node = Node::start();
     let members: String = (0..=10_000).map(|number| format!("user{number} = 'reader'\n")).collect();
     for (text, words) in [
-        (format!("a = [{}]", "1,".repeat(5_000_000)), "limit of 5,000,000 spaces, line ends and punctuation marks"),
-        (format!("a = [{}]", "{a=1},".repeat(1_000_000)), "limit of 1,000,000 opening brackets and dots"),
+        (format!("a = [{}]", "1,".repeat(5_000_000)), "limit of 10,000,000 TOML tokens"),
+        (format!("a = [{}]", "{a=1},".repeat(700_000)), "limit of 10,000,000 TOML tokens"),
         (format!("[rooms.ops.members]\n{members}"), "found 10001 members, expected at most 10000"),
         (format!("\na = [{}]", "1,".repeat(10_000)), "at line 2: unknown field `a`"),
     ] {
@@ -90,6 +90,7 @@ fn files_of_settings_and_secrets_have_a_size_limit() {
         "unibus-node check-config huge",
         "unibus-node check-config --bundle huge",
         "unibus-node check-config copy/node.toml",
+        "ln -sf /dev/zero copy/client.crt && unibus-node check-config copy/node.toml",
         "UNIBUS_NODE_ADMIN_TOKEN_FILE=$PWD/huge unibus-node check-config dev/n1/node.toml",
     ] {
         assert_refused(&node, command, "exceeds the 4 MiB limit");
@@ -133,6 +134,14 @@ fn the_gate_limits_the_headers_of_all_lines() {
     }
     assert_eq!(node.ok("sub ops --from earliest --until-end --lines"), "");
     assert_eq!(post(683).json(200)["count"], 683);
+}
+
+#[test]
+fn the_gate_limits_the_head_of_a_request() {
+    let (_node, gate) = start();
+    let get = |bytes: usize| gate.send("GET", "/livez", &[("padding", &"p".repeat(bytes))], b"").status;
+
+    assert_eq!([get(63 << 10), get(64 << 10)], [200, 431]);
 }
 
 #[test]

@@ -169,7 +169,8 @@ async fn serve_requests(
     requests: RequestLimit,
 ) {
     let mut builder = http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    builder.max_buf_size(BUFFER_BYTES).max_header_size(BUFFER_BYTES);
     builder.keep_alive(requests == RequestLimit::Unlimited);
     let mut served = pin!(builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)));
     tokio::select! {
