@@ -24,7 +24,7 @@ pub struct Entry {
     /// The time at which a key or lock expires, or a schedule fires next, in milliseconds since the Unix epoch.
     pub due_ms: Option<u64>,
     value: Result<Bytes, Unreadable>,
-    pub(super) stored: StateEntry,
+    pub(super) stored: Box<StateEntry>,
 }
 
 impl Entry {
@@ -39,7 +39,7 @@ impl Entry {
             time_ms: stored.time_ms,
             due_ms: Some(stored.due_ms).filter(|due_ms| *due_ms > 0),
             value: value.map_err(unreadable),
-            stored,
+            stored: Box::new(stored),
         }
     }
 

@@ -218,7 +218,7 @@ impl Watch {
             self.has_seen_rollback = false;
             let mut entries = Vec::with_capacity(stored.len());
             for entry in stored.into_values() {
-                entries.push(self.decrypt_put_entry(entry).await?);
+                entries.push(self.decrypt_put_entry(*entry).await?);
             }
             self.state.save_rollback_protection().await;
 
@@ -236,10 +236,11 @@ impl Watch {
 
     /// Reads all pages of entries, and applies the changes that were made meanwhile. Returns the resulting position and
     /// entries, or `None` if the room no longer has those changes.
-    async fn read_pages(&self) -> Result<Option<(u64, BTreeMap<String, StateEntry>)>, Error> {
+    async fn read_pages(&self) -> Result<Option<(u64, BTreeMap<String, Box<StateEntry>>)>, Error> {
         let room_id = self.state.inner.room.to_bytes();
         let mut request =
             ListStateRequest { room_id, kind: self.kind.into(), prefix: self.prefix.clone(), after: String::new() };
+        // The entries are boxed because they are large, and keys that arrive in order leave the map half empty.
         let mut entries = BTreeMap::new();
         let mut first_position = None;
         let end = loop {
@@ -248,7 +249,10 @@ impl Watch {
             let first = *first_position.get_or_insert(page.position);
             let last_name = page.entries.last().map(|entry| entry.name.clone());
             entries.extend(
-                page.entries.into_iter().filter(|entry| entry.revision <= first).map(|it| (it.name.clone(), it)),
+                page.entries
+                    .into_iter()
+                    .filter(|entry| entry.revision <= first)
+                    .map(|it| (it.name.clone(), Box::new(it))),
             );
             match last_name.filter(|name| page.has_more && *name > request.after) {
                 Some(name) => request.after = name,
@@ -264,7 +268,7 @@ impl Watch {
             }
             for change in answer.changes {
                 entries.remove(&change.name);
-                entries.extend(change.content.is_some().then(|| (change.name.clone(), change)));
+                entries.extend(change.content.is_some().then(|| (change.name.clone(), Box::new(change))));
             }
             position = answer.position;
         }
