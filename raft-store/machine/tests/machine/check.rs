@@ -155,6 +155,25 @@ fn of_devices_and_segments() {
 }
 
 #[test]
+fn a_cluster_takes_rooms_up_to_its_limit() {
+    let mut rows = meta();
+    edit(Key::Group, |row: &mut GroupRow| row.rooms = unibus_proto::limits::ROOMS_MAX - 1)(&mut rows);
+    let mut log = Log::new(GroupId::META);
+    log.machine = log.machine.over(rows);
+    log.index = 3;
+    let mut reserve = |subject| {
+        let Command::RoomCreate(create) = Person::new("alice").create(subject) else { unreachable!() };
+        let reserve = RoomReserve { event: create.event, actor: create.actor, shard: 1, spare_admin: None };
+        format!("{:?}", log.apply_unchecked(Command::RoomReserve(reserve)))
+    };
+
+    let [last, beyond] = ["last", "beyond"].map(&mut reserve);
+
+    assert!(!last.contains("Reject"), "{last}");
+    assert!(beyond.contains("the cluster has 1000000 rooms"), "{beyond}");
+}
+
+#[test]
 fn of_meta() {
     let room = room_id("a.b");
     let noticed = |word: &str, damage: Box<dyn FnOnce(&mut MemoryRows)>| noticed(GroupId::META, meta(), word, damage);
