@@ -138,7 +138,7 @@ func (r *Room) AddMember(ctx context.Context, user string, role Role) error {
 		return fault.Advise(failed, "repeat the call")
 	}
 	if r.Encrypted() && r.info.Policy.Persist {
-		if _, err := r.bus.keys.ShareState(ctx, r.id); err != nil {
+		if _, err := r.bus.keys.ShareStateWith(ctx, r.id, user); err != nil {
 			return incomplete("the keys of the room's state", err)
 		}
 	}

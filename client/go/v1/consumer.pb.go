@@ -961,7 +961,10 @@ type ListConsumersRequest struct {
 	CountsWorkers bool `protobuf:"varint,3,opt,name=counts_workers,json=countsWorkers,proto3" json:"counts_workers,omitempty"`
 	// Lists only the consumer that this name means in each room, and ignores `of_all_users`. With `room`, the call fails
 	// if the caller may not work on that consumer.
-	Name          string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	// With `room` and `name`, fills in only `name`, `settings`, `dead` and `dead_max`, which needs no other row than the
+	// consumer's. A worker asks for these before it gives a job up. Nodes below feature level 15 fill in everything.
+	OnlyLimits    bool `protobuf:"varint,5,opt,name=only_limits,json=onlyLimits,proto3" json:"only_limits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1022,6 +1025,13 @@ func (x *ListConsumersRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *ListConsumersRequest) GetOnlyLimits() bool {
+	if x != nil {
+		return x.OnlyLimits
+	}
+	return false
 }
 
 // The consumers: of one room all, as a user has at most 64 there; of all rooms the 100 with the most to do.
@@ -2787,13 +2797,15 @@ const file_unibus_v1_consumer_proto_rawDesc = "" +
 	"\acreated\x18\x02 \x01(\bR\acreated\x12\"\n" +
 	"\n" +
 	"moved_from\x18\x03 \x01(\x04H\x00R\tmovedFrom\x88\x01\x01B\r\n" +
-	"\v_moved_from\"\x9b\x01\n" +
+	"\v_moved_from\"\xbc\x01\n" +
 	"\x14ListConsumersRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12 \n" +
 	"\fof_all_users\x18\x02 \x01(\bR\n" +
 	"ofAllUsers\x12%\n" +
 	"\x0ecounts_workers\x18\x03 \x01(\bR\rcountsWorkers\x12\x12\n" +
-	"\x04name\x18\x04 \x01(\tR\x04name\"v\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\x12\x1f\n" +
+	"\vonly_limits\x18\x05 \x01(\bR\n" +
+	"onlyLimits\"v\n" +
 	"\x15ListConsumersResponse\x121\n" +
 	"\tconsumers\x18\x01 \x03(\v2\x13.unibus.v1.ConsumerR\tconsumers\x12\x16\n" +
 	"\x06others\x18\x02 \x01(\rR\x06others\x12\x12\n" +

@@ -411,7 +411,9 @@ type GetAudienceRequest struct {
 	// The first epoch whose bump is returned.
 	FromEpoch uint64 `protobuf:"varint,3,opt,name=from_epoch,json=fromEpoch,proto3" json:"from_epoch,omitempty"`
 	// From the previous page; empty for the first.
-	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	PageToken string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Handle of the only member to return; empty for all. Nodes below feature level 15 return all.
+	OnlyUser      string `protobuf:"bytes,5,opt,name=only_user,json=onlyUser,proto3" json:"only_user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -470,6 +472,13 @@ func (x *GetAudienceRequest) GetFromEpoch() uint64 {
 func (x *GetAudienceRequest) GetPageToken() string {
 	if x != nil {
 		return x.PageToken
+	}
+	return ""
+}
+
+func (x *GetAudienceRequest) GetOnlyUser() string {
+	if x != nil {
+		return x.OnlyUser
 	}
 	return ""
 }
@@ -995,7 +1004,10 @@ type ListKeyringsRequest struct {
 	// The room.
 	Room *RoomRef `protobuf:"bytes,1,opt,name=room,proto3" json:"room,omitempty"`
 	// Returns only keyrings after this id; empty: from the first on.
-	After         []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// Leaves out the keyrings for which the caller's device has stored a wrap to each of these devices (16 bytes each, at
+	// most 1,000). Nodes below feature level 15 leave out none.
+	UnlessGivenTo [][]byte `protobuf:"bytes,3,rep,name=unless_given_to,json=unlessGivenTo,proto3" json:"unless_given_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1044,11 +1056,20 @@ func (x *ListKeyringsRequest) GetAfter() []byte {
 	return nil
 }
 
+func (x *ListKeyringsRequest) GetUnlessGivenTo() [][]byte {
+	if x != nil {
+		return x.UnlessGivenTo
+	}
+	return nil
+}
+
 // A page of keyrings.
 type ListKeyringsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// In ascending order of id; empty after the last one.
-	Keyrings      []*StoredKeyring `protobuf:"bytes,1,rep,name=keyrings,proto3" json:"keyrings,omitempty"`
+	Keyrings []*StoredKeyring `protobuf:"bytes,1,rep,name=keyrings,proto3" json:"keyrings,omitempty"`
+	// Number of keyrings that `unless_given_to` has left out, up to the last one of this page or, if it is empty, to the end.
+	LeftOut       uint64 `protobuf:"varint,2,opt,name=left_out,json=leftOut,proto3" json:"left_out,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1088,6 +1109,13 @@ func (x *ListKeyringsResponse) GetKeyrings() []*StoredKeyring {
 		return x.Keyrings
 	}
 	return nil
+}
+
+func (x *ListKeyringsResponse) GetLeftOut() uint64 {
+	if x != nil {
+		return x.LeftOut
+	}
+	return 0
 }
 
 // Adds wraps.
@@ -1230,7 +1258,7 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\rStoredKeyring\x12+\n" +
 	"\akeyring\x18\x01 \x01(\v2\x11.unibus.v1.SignedR\akeyring\x12+\n" +
 	"\x05actor\x18\x02 \x01(\v2\x15.unibus.v1.ActorProofR\x05actor\x12\x14\n" +
-	"\x05wraps\x18\x03 \x03(\fR\x05wraps\"\x9b\x01\n" +
+	"\x05wraps\x18\x03 \x03(\fR\x05wraps\"\xb8\x01\n" +
 	"\x12GetAudienceRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x1f\n" +
 	"\vfrom_height\x18\x02 \x01(\x04R\n" +
@@ -1238,7 +1266,8 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\n" +
 	"from_epoch\x18\x03 \x01(\x04R\tfromEpoch\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x04 \x01(\tR\tpageToken\"\x87\x01\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\x12\x1b\n" +
+	"\tonly_user\x18\x05 \x01(\tR\bonlyUser\"\x87\x01\n" +
 	"\x0eAudienceMember\x12#\n" +
 	"\x04user\x18\x01 \x01(\v2\x0f.unibus.v1.UserR\x04user\x12:\n" +
 	"\adevices\x18\x02 \x01(\v2 .unibus.v1.GetDeviceListResponseR\adevicesJ\x04\b\x03\x10\x04R\x0eletter_devices\"\xe4\x02\n" +
@@ -1275,12 +1304,14 @@ const file_unibus_v1_keyring_proto_rawDesc = "" +
 	"\akeyring\x18\x01 \x01(\v2\x18.unibus.v1.StoredKeyringR\akeyring\x12\x1f\n" +
 	"\vlacks_wraps\x18\x02 \x01(\bR\n" +
 	"lacksWraps\x12&\n" +
-	"\x0freadable_ids_ms\x18\x03 \x01(\x04R\rreadableIdsMs\"S\n" +
+	"\x0freadable_ids_ms\x18\x03 \x01(\x04R\rreadableIdsMs\"{\n" +
 	"\x13ListKeyringsRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\fR\x05after\"L\n" +
+	"\x05after\x18\x02 \x01(\fR\x05after\x12&\n" +
+	"\x0funless_given_to\x18\x03 \x03(\fR\runlessGivenTo\"g\n" +
 	"\x14ListKeyringsResponse\x124\n" +
-	"\bkeyrings\x18\x01 \x03(\v2\x18.unibus.v1.StoredKeyringR\bkeyrings\"\x88\x01\n" +
+	"\bkeyrings\x18\x01 \x03(\v2\x18.unibus.v1.StoredKeyringR\bkeyrings\x12\x19\n" +
+	"\bleft_out\x18\x02 \x01(\x04R\aleftOut\"\x88\x01\n" +
 	"\x0fAddWrapsRequest\x12&\n" +
 	"\x04room\x18\x01 \x01(\v2\x12.unibus.v1.RoomRefR\x04room\x12%\n" +
 	"\x05wraps\x18\x02 \x03(\v2\x0f.unibus.v1.WrapR\x05wraps\x12&\n" +

@@ -1576,7 +1576,9 @@ type FindMissingWrapsRequest struct {
 	// The room (16 bytes).
 	RoomId []byte `protobuf:"bytes,1,opt,name=room_id,json=roomId,proto3" json:"room_id,omitempty"`
 	// Returns only keyrings after this id; empty: from the first on.
-	After         []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	After []byte `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// Handle of the only member whose devices count; empty for all readers. Nodes below feature level 15 count all.
+	OnlyUser      string `protobuf:"bytes,3,opt,name=only_user,json=onlyUser,proto3" json:"only_user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1623,6 +1625,13 @@ func (x *FindMissingWrapsRequest) GetAfter() []byte {
 		return x.After
 	}
 	return nil
+}
+
+func (x *FindMissingWrapsRequest) GetOnlyUser() string {
+	if x != nil {
+		return x.OnlyUser
+	}
+	return ""
 }
 
 // A keyring that lacks wraps.
@@ -1848,10 +1857,11 @@ const file_unibus_v1_state_proto_rawDesc = "" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12&\n" +
 	"\x05fence\x18\x02 \x01(\v2\x10.unibus.v1.FenceR\x05fence\",\n" +
 	"\x11RenewLockResponse\x12\x17\n" +
-	"\ais_held\x18\x01 \x01(\bR\x06isHeld\"H\n" +
+	"\ais_held\x18\x01 \x01(\bR\x06isHeld\"e\n" +
 	"\x17FindMissingWrapsRequest\x12\x17\n" +
 	"\aroom_id\x18\x01 \x01(\fR\x06roomId\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\fR\x05after\"a\n" +
+	"\x05after\x18\x02 \x01(\fR\x05after\x12\x1b\n" +
+	"\tonly_user\x18\x03 \x01(\tR\bonlyUser\"a\n" +
 	"\fMissingWraps\x122\n" +
 	"\akeyring\x18\x01 \x01(\v2\x18.unibus.v1.StoredKeyringR\akeyring\x12\x1d\n" +
 	"\n" +

@@ -100,15 +100,27 @@ func (k *Keys) knownKey(user string) (hash, error) {
 }
 
 func (k *Keys) readAudience(ctx context.Context, room string) (*audience, error) {
+	return k.readAudienceOf(ctx, room, "")
+}
+
+// readAudienceOf reads only the devices of the member only, unless that is empty. No keyring may be made from the terms
+// of such a part of the audience.
+func (k *Keys) readAudienceOf(ctx context.Context, room, only string) (*audience, error) {
 	for range AttemptsMax {
 		r, err := k.refresh(ctx, room, nil)
 		if err != nil {
 			return nil, err
 		}
+		var users []string
+		if only == "" {
+			users = r.readers()
+		} else if r.isReader(only) {
+			users = []string{only}
+		}
 		// The pins are loaded first, so that a newer list from another process is not taken for a sign of a lie.
 		known := map[string]loadedPin{}
 		err = k.pins.read(func(records *pinfile.Records) {
-			for _, user := range r.readers() {
+			for _, user := range users {
 				known[user] = k.getLoadedPin(records, user)
 			}
 		})
@@ -116,23 +128,24 @@ func (k *Keys) readAudience(ctx context.Context, room string) (*audience, error)
 			return nil, err
 		}
 
-		answer, err := k.fetchAudience(ctx, r)
+		answer, err := k.fetchAudience(ctx, r, only)
 		if err != nil {
 			return nil, err
 		}
 		if answer != nil {
-			return k.verifyAudience(ctx, r, answer, known)
+			return k.verifyAudience(ctx, r, users, answer, known)
 		}
 	}
 	return nil, keepsChanging(room)
 }
 
 // fetchAudience reads all pages, and returns nil if one of them belongs to another state than the roster.
-func (k *Keys) fetchAudience(ctx context.Context, r *roster) (*v1.GetAudienceResponse, error) {
+func (k *Keys) fetchAudience(ctx context.Context, r *roster, only string) (*v1.GetAudienceResponse, error) {
 	request := &v1.GetAudienceRequest{
 		Room:       names.ByID(r.room),
 		FromHeight: uint64(len(r.events)),
 		FromEpoch:  r.nextBump(),
+		OnlyUser:   only,
 	}
 	var first *v1.GetAudienceResponse
 	for {
@@ -158,7 +171,7 @@ func (k *Keys) fetchAudience(ctx context.Context, r *roster) (*v1.GetAudienceRes
 }
 
 func (k *Keys) verifyAudience(
-	ctx context.Context, r *roster, answer *v1.GetAudienceResponse, known map[string]loadedPin,
+	ctx context.Context, r *roster, users []string, answer *v1.GetAudienceResponse, known map[string]loadedPin,
 ) (*audience, error) {
 	shown := map[string]*v1.AudienceMember{}
 	for _, member := range answer.Members {
@@ -168,7 +181,7 @@ func (k *Keys) verifyAudience(
 
 	found := &audience{roster: r, stored: answer.KeyringId, endChanges: k.ends.changes.Load()}
 	var hashed []byte
-	for _, user := range r.readers() {
+	for _, user := range users {
 		member := shown[user]
 		if member.GetDevices() == nil {
 			return nil, deviceLie(user, "the node has left out the devices of this member")

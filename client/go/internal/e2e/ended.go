@@ -104,11 +104,8 @@ func (k *Keys) exchangeEnds() error {
 func (k *Keys) checkInvitations(r *roster) error {
 	ended := k.ended()
 	log := k.access.log.Load()
-	for user := range r.standings {
+	for user := range r.invited {
 		member := r.current(user)
-		if member.role == noRole || member.invitation == (signed.KeyID{}) {
-			continue
-		}
 		if ended[member.invitation].EndsAccess() || log != nil && log.IsInvitationSpent(member.invitation, member.fingerprint) {
 			err := roomLie(r.subject, "has the member "+user+", who has joined with a spent or withdrawn invitation")
 			return fault.Advise(fault.Of(err), "an admin of the room runs: unibusctl room member remove "+r.subject+" "+user)

@@ -369,9 +369,14 @@ func (k *Keys) shareOrWarn(ctx context.Context, room string) {
 // number of new wraps. The nodes say who lacks which, but the readers come from the verified audience, so no keyring
 // reaches an outsider.
 func (k *Keys) ShareState(ctx context.Context, room string) (int, error) {
+	return k.ShareStateWith(ctx, room, "")
+}
+
+// ShareStateWith is like ShareState, but serves only the member only, unless that is empty.
+func (k *Keys) ShareStateWith(ctx context.Context, room, only string) (int, error) {
 	var found *audience
 	given := 0
-	for request := (&v1.FindMissingWrapsRequest{RoomId: []byte(room)}); ; {
+	for request := (&v1.FindMissingWrapsRequest{RoomId: []byte(room), OnlyUser: only}); ; {
 		page, err := v1.NewStateServiceClient(k.conn).FindMissingWraps(ctx, request)
 		if err != nil || len(page.Keyrings) == 0 {
 			return given, err
@@ -389,7 +394,7 @@ func (k *Keys) ShareState(ctx context.Context, room string) (int, error) {
 				continue
 			}
 			if found == nil {
-				if found, err = k.readAudience(ctx, room); err != nil {
+				if found, err = k.readAudienceOf(ctx, room, only); err != nil {
 					return given, err
 				}
 			}

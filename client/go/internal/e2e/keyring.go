@@ -177,12 +177,11 @@ func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
 	if r := k.state(room).roster.Load(); r == nil || !r.policy.ShareHistory && !r.sharesWaitingJobs() {
 		return nil
 	}
-	found, err := k.readAudience(ctx, room)
+	found, err := k.readAudienceOf(ctx, room, user)
 	if err != nil {
 		return err
 	}
 	r := found.roster
-	recipients := slices.DeleteFunc(found.recipients, func(to recipient) bool { return to.name.User != user })
 	mayRead := func(ring *keyring) bool {
 		height, isKnown := r.heights[signed.HashOf(ring.terms.RosterHash)]
 		then := r.standingAfter(user, height)
@@ -191,7 +190,7 @@ func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
 		return string(ring.terms.RoomId) == room && isKnown &&
 			(wasMember || r.sharesWaitingJobs() || r.policy.ShareHistory && r.events[height].shares)
 	}
-	if err := k.giveKeyrings(ctx, room, recipients, mayRead); err != nil || !r.sharesWaitingJobs() {
+	if err := k.giveKeyrings(ctx, room, found.recipients, mayRead); err != nil || !r.sharesWaitingJobs() {
 		return err
 	}
 
@@ -202,11 +201,16 @@ func (k *Keys) ShareHistory(ctx context.Context, room, user string) error {
 }
 
 // giveKeyrings wraps for the recipients each keyring of a room that this device can open and that they may read.
+// The nodes leave out those that this device has given to all of them before.
 func (k *Keys) giveKeyrings(
 	ctx context.Context, room string, recipients []recipient, mayRead func(*keyring) bool,
 ) error {
 	service := v1.NewKeyringServiceClient(k.conn)
-	for request := (&v1.ListKeyringsRequest{Room: names.ByID(room)}); ; {
+	request := &v1.ListKeyringsRequest{Room: names.ByID(room)}
+	for _, to := range recipients {
+		request.UnlessGivenTo = append(request.UnlessGivenTo, to.name.DeviceId)
+	}
+	for {
 		page, err := service.ListKeyrings(ctx, request)
 		if err != nil || len(page.Keyrings) == 0 {
 			return err

@@ -85,13 +85,18 @@ type roster struct {
 	heights   map[hash]int
 	standings map[string][]standing
 	members   int
-	admins    int
+	// admins has the fingerprint of each current admin's key.
+	admins map[string]hash
+	// invited holds the current members who have joined with an invitation.
+	invited map[string]bool
 	// ended holds the memberships that the events have ended.
 	ended map[hash]bool
 	// endedDevices has the height of the first event that names each device as revoked.
 	endedDevices map[string]int
 	// pinnedEnded is the field Ended of the room's pin, which also has the ends that a restore has lost.
 	pinnedEnded []uint64
+	// sharesMaps is true while a clone has the maps of its original, which it copies before its first new event.
+	sharesMaps bool
 
 	// Nobody signs the following fields.
 	bumps             []*v1.EpochBump
@@ -105,6 +110,8 @@ func newRoster(cluster signed.Cluster, room string) *roster {
 		room:      room,
 		heights:   map[hash]int{},
 		standings: map[string][]standing{},
+		admins:    map[string]hash{},
+		invited:   map[string]bool{},
 		ended:     map[hash]bool{},
 
 		endedDevices: map[string]int{},
@@ -115,11 +122,21 @@ func (r *roster) clone() *roster {
 	clone := *r
 	clone.events = slices.Clip(r.events)
 	clone.bumps = slices.Clip(r.bumps)
-	clone.heights = maps.Clone(r.heights)
-	clone.standings = maps.Clone(r.standings)
-	clone.ended = maps.Clone(r.ended)
-	clone.endedDevices = maps.Clone(r.endedDevices)
+	clone.sharesMaps = true
 	return &clone
+}
+
+func (r *roster) ownMaps() {
+	if !r.sharesMaps {
+		return
+	}
+	r.sharesMaps = false
+	r.heights = maps.Clone(r.heights)
+	r.standings = maps.Clone(r.standings)
+	r.admins = maps.Clone(r.admins)
+	r.invited = maps.Clone(r.invited)
+	r.ended = maps.Clone(r.ended)
+	r.endedDevices = maps.Clone(r.endedDevices)
 }
 
 func (r *roster) head() event { return r.events[len(r.events)-1] }
@@ -195,11 +212,13 @@ func (r *roster) hasEndedDevice(device []byte, height int) bool {
 
 // readers returns the members in order of their names, except those whose removal a restore has lost.
 func (r *roster) readers() []string {
-	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.standings)), func(user string) bool {
-		member := r.current(user)
-		_, hasEnded := slices.BinarySearch(r.pinnedEnded, membershipID(member.membership))
-		return member.role == noRole || r.ended[member.membership] || hasEnded
-	})
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(r.standings)), func(user string) bool { return !r.isReader(user) })
+}
+
+func (r *roster) isReader(user string) bool {
+	member := r.current(user)
+	_, hasEnded := slices.BinarySearch(r.pinnedEnded, membershipID(member.membership))
+	return member.role != noRole && !r.ended[member.membership] && !hasEnded
 }
 
 // stands reports whether an entry is part of the roster, at the sequence that it claims.
@@ -216,10 +235,8 @@ type lineage struct {
 
 func (r *roster) lineage() lineage {
 	found := lineage{CreatedMs: r.createdMs}
-	for _, user := range slices.Sorted(maps.Keys(r.standings)) {
-		if member := r.current(user); member.role == adminRole {
-			found.Admins = append(found.Admins, member.fingerprint)
-		}
+	for _, user := range slices.Sorted(maps.Keys(r.admins)) {
+		found.Admins = append(found.Admins, r.admins[user])
 	}
 	return found
 }
@@ -383,7 +400,7 @@ func (r *roster) checkEffect(e *v1.RosterEvent) error {
 	role := roleOf(e)
 	isMember := member.role != noRole &&
 		(len(e.SubjectKeyFingerprint) == 0 || bytes.Equal(e.SubjectKeyFingerprint, member.fingerprint[:]))
-	keepsAdmin := member.role != adminRole || role == adminRole || r.admins > 1
+	keepsAdmin := member.role != adminRole || role == adminRole || len(r.admins) > 1
 
 	isPossible := false
 	switch e.Op {
@@ -418,6 +435,7 @@ func roleOf(e *v1.RosterEvent) v1.RoomRole {
 }
 
 func (r *roster) record(entry *v1.RosterEntry, e *v1.RosterEvent) {
+	r.ownMaps()
 	var next event
 	if len(r.events) > 0 {
 		next = r.head()
@@ -484,11 +502,13 @@ func (r *roster) recordStanding(entry *v1.RosterEntry, e *v1.RosterEvent, eventH
 	if after.role < before.role && r.journal != nil {
 		r.journal.noteLoss(entry, r.subject, before.membership)
 	}
-	if before.role == adminRole {
-		r.admins--
-	}
+	delete(r.admins, e.SubjectUser)
 	if after.role == adminRole {
-		r.admins++
+		r.admins[e.SubjectUser] = after.fingerprint
+	}
+	delete(r.invited, e.SubjectUser)
+	if after.role != noRole && after.invitation != (signed.KeyID{}) {
+		r.invited[e.SubjectUser] = true
 	}
 	r.standings[e.SubjectUser] = append(slices.Clip(r.standings[e.SubjectUser]), after)
 }
