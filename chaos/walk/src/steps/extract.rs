@@ -12,6 +12,7 @@ use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::row::MessageIdRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{RoomCopy, RoomRole, SavedId};
 
 use super::rooms::settings;
@@ -83,8 +84,37 @@ impl World {
             (first..=total).map(|body| format!("{body} of {SENDER}, restored by {:?}", Some(User::Ada.name())));
         let expected: Vec<_> = restored.chain([format!("new of {}, restored by None", user.name())]).collect();
         ensure!(Access, found == expected, "the member of a copy reads {found:?}, expected {expected:?}");
+        if protection == Protection::Encrypted {
+            Box::pin(self.pass_naming_key_on(&subject, id)).await?;
+        }
         self.remove_own_room(User::Ada, &subject).await?;
         Ok(true)
+    }
+
+    /// Gives a new room the naming key of `original`, twice. A value must then have the same hash in both rooms.
+    async fn pass_naming_key_on(&mut self, original: &Subject, original_id: RoomId) -> Checked {
+        let admin = self.bus(User::Ada);
+        let copy = self.own_room(User::Ada, settings(Protection::Encrypted, Keeping::Always).private(true)).await?;
+        let copy_id = self.room_id(&admin, copy.as_str()).await?;
+        let keys = admin.keys();
+        for attempt in 1..=2 {
+            let is_copied = keys.copy_naming_key(&keys, original_id, copy_id).await?;
+            ensure!(Kept, is_copied, "attempt {attempt} has not given a copy the naming key of its original");
+        }
+
+        let mut hashes = Vec::new();
+        for room in [original, &copy] {
+            let ack = admin.publisher(room.as_str()).await?.send(Message::new("last").header("order", "17")).await?;
+            let stored = admin.client().fetch(room, ack.sequence.0, 1).await?.deliveries.pop().and_then(|it| it.entry);
+            let Some(Entry::Message(message)) = stored else { continue };
+            hashes.extend(message.headers.into_iter().filter(|header| header.name == "order"));
+        }
+        ensure!(
+            Kept,
+            hashes.len() == 2 && hashes[0] == hashes[1],
+            "a copy and its original have the hashes {hashes:?}"
+        );
+        self.remove_own_room(User::Ada, &copy).await
     }
 
     /// Begins a run, copies the entries with these original sequences, and returns the new sequence of the last one.
