@@ -220,6 +220,7 @@ impl Run {
         }
         let mut eraser = self.eraser(plan, 1).await;
         let failed = |error: Error| liveness(format!("erasures in a healed cluster: {error}"));
+        Box::pin(eraser.read_before_the_wipe()).await.map_err(failed)?;
         if !eraser.round(PATIENCE).await.map_err(failed)?
             || !Box::pin(eraser.round_in_records(PATIENCE)).await.map_err(failed)?
         {

@@ -4,13 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use openraft_rt::AsyncRuntime;
 use unibus_client::e2e::KeyStore;
 use unibus_client::{Client, Error, ErrorCode, Item, Message, MessageId, PurgeBefore, Start, SubscribeOptions, Unibus};
+use unibus_proto::id::{GroupId, NodeId, RoomId};
 use unibus_proto::position::Sequence;
+use unibus_proto::run::Salt;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::RunItem;
+use unibus_raft_store::Runs;
 use unibus_sim_node::history::erasures::Reading;
 use unibus_sim_node::sim::runtime::SimRuntime;
 
@@ -19,6 +22,8 @@ use crate::records::{fetch_singles, item_of};
 
 /// Number of messages in a record: one on either side of the deleted one, and a last leaf without a partner.
 const RECORD_MESSAGES: usize = 3;
+/// Interval at which a replica is asked whether it has applied an erase. It is shorter than any write to a disk.
+const APPLY_POLL: Duration = Duration::from_micros(100);
 /// The start of every body, id and header's value in the room. No disk may have it.
 const MARK: &str = "sealed";
 
@@ -78,6 +83,32 @@ impl Eraser {
         ];
         secrets.retain(|(_, secret)| !secret.is_empty());
         self.follow(wipe, &secrets, patience).await
+    }
+
+    /// Erases a message of a record, and reads it from each replica that has just applied that. The replica's files still
+    /// have the record then, but only for milliseconds, so that a client's read comes too late. No node may fail meanwhile.
+    pub(super) async fn read_before_the_wipe(&mut self) -> Result<(), Error> {
+        let Doomed { sequence, text, item } = Box::pin(self.publish_record()).await?;
+        let room_id = RoomId::from_bytes(&self.client.room(room()).await?.room_id).expect("a room's id");
+        let wipe = self.client.erase_message(room(), sequence).await?;
+        self.run.recorder.history().records.erased.insert(text.clone(), self.run.recorder.now_nanos());
+
+        let read = async |id: NodeId| {
+            let group = self.run.cluster.node(id)?.store().group(GroupId(wipe.shard))?;
+            SimRuntime::sleep(APPLY_POLL).await;
+            while group.view(|machine| machine.wipes().asked) < wipe.number {
+                SimRuntime::sleep(APPLY_POLL).await;
+            }
+            let first = Sequence(sequence.0 - 1);
+            let entries = group.read_timeline(room_id, first, usize::MAX, RECORD_MESSAGES, Runs::Whole).await.ok()?;
+            let has_salt = entries.iter().any(|entry| entry.bytes.windows(size_of::<Salt>()).any(|it| it == item.salt));
+            let messages = has_salt.then(|| (sequence.0, text.clone())).into_iter().collect();
+            Some(Reading { node: format!("n{id}"), asked: self.run.recorder.now_nanos(), start: 0, end: 0, messages })
+        };
+        let reads = self.pinned.iter().map(|(id, _)| SimRuntime::timeout(ROUND_PATIENCE, Box::pin(read(*id))));
+        let readings = join_all(reads).await;
+        self.run.recorder.history().records.readings.extend(readings.into_iter().flatten().flatten());
+        Ok(())
     }
 
     /// Publishes messages that have their text as body, id and header.
