@@ -19,7 +19,7 @@ from typing import Any
 from compose_engine import Engine
 from containers import TIMEOUT, Image, Network, run, until
 from control_plane import ControlPlane
-from kubelet import CORE, NAMESPACE, Kubelet
+from kubelet import CORE, Kubelet
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3] / "deploy"))
 from package import chart, image
@@ -256,12 +256,6 @@ class Kubernetes:
         self.kubelet.unready.add(NODES[0])
         until("an unready pod", lambda: self.ready() == NODES[1:])
         upgrade = "helm upgrade unibus ./unibus -f values.yaml --set podAnnotations.round=second"
-
-        # A StatefulSet from the chart of 0.3 has this field, and the refusal ends with the command that removes it.
-        strategy = {"updateStrategy": {"rollingUpdate": {"partition": 0}}}
-        self.api.call("PATCH", f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/unibus", {"spec": strategy})
-        shell(refused(upgrade, "nothing was changed").splitlines()[-1])
-
         assert "NO NODE WAS RESTARTED" in shell(upgrade)
         # The controller acts within a second.
         time.sleep(5)

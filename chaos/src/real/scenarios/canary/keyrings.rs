@@ -23,8 +23,13 @@ pub(super) async fn secrets(writer: &Client, subject: &str) -> Result<Vec<(Strin
     let mut secrets = Vec::new();
     for stored in stored.map_err(|error| format!("list the keyrings of {subject}: {error}"))? {
         let keyring: Keyring = stored.keyring.unwrap_or_default().decode_unverified().map_err(|it| format!("{it}"))?;
-        let terms = keyring.terms.unwrap_or_default().encode_to_vec();
-        let secret = derive(writer.identity().device_key.as_bytes(), &[&writer.cluster_id().0, &terms]);
+        let terms = keyring.terms.unwrap_or_default();
+        // The secret of the naming keyring is random. It travels in the same wraps as the others.
+        if terms.is_for_names {
+            continue;
+        }
+        let info = [&writer.cluster_id().0[..], &terms.encode_to_vec()];
+        let secret = derive(writer.identity().device_key.as_bytes(), &info);
         if keyring.check != derive(&secret, &[b"check"])[..] {
             return Err(format!("a keyring of {subject} has another secret than the canary derives"));
         }
