@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::Subject;
+use unibus_client::proto::v1::{DeviceKind, RoomPolicy, RoomRole, UserRole};
 use unibus_client::{Client, ClientConfig, Entry, ErrorCode, Item, Start, SubscribeOptions, TokioPlatform, Unibus};
 
 use crate::node::{Node, PATIENCE};
@@ -110,6 +111,67 @@ fn a_file_is_downloaded_once() {
         }
         assert!(read == content);
         assert!(line.bytes.load(Relaxed) < LARGE * 11 / 10);
+    });
+}
+
+/// Creates `count` users, and the encrypted room "notes" with shared history, a message and a value.
+async fn room_and_users(bus: &Unibus, count: u8) -> Vec<String> {
+    let policy = RoomPolicy { encrypt: true, persist: true, share_history: true, ..RoomPolicy::default() };
+    bus.ensure_room("notes", policy).await.unwrap();
+    bus.publisher("notes").await.unwrap().send("first").await.unwrap();
+    bus.state("notes").await.unwrap().put("key", "value").await.unwrap();
+
+    let mut users = Vec::new();
+    for number in 1..=count {
+        let name = format!("u{number:02}");
+        let identity = Identity::generate(name.parse().unwrap(), DeviceKind::Service, 1, |bytes| bytes.fill(number));
+        bus.client().add_user(&identity.public_card(), UserRole::Member).await.unwrap();
+        users.push(name);
+    }
+    users
+}
+
+/// Adds a member to "notes". Returns the bytes that this takes, and the number of keys that the member has afterwards.
+async fn add_member(line: &Line, bus: &Unibus, user: &str) -> (usize, usize) {
+    let before = line.bytes.load(Relaxed);
+    let added = bus.add_member("notes", user, RoomRole::Member).await.unwrap();
+    (line.bytes.load(Relaxed) - before, added.history.unwrap().unwrap().keys)
+}
+
+#[test]
+fn adding_a_member_takes_the_same_bytes_however_many_there_are() {
+    run("30s", PATIENCE, async |Setup { line, slow, fast, .. }| {
+        let users = Box::pin(room_and_users(&Unibus::from_client(fast).keys_in_memory(), 12)).await;
+        let bus = Unibus::from_client(slow).keys_in_memory();
+
+        let mut costs = Vec::new();
+        for user in &users {
+            costs.push(add_member(&line, &bus, user).await);
+        }
+
+        // The first addition signs in, and reads the room.
+        assert!(costs[11].0 < costs[1].0 * 11 / 10, "{costs:?}");
+        assert!(costs.iter().all(|(_, keys)| *keys == 2), "one keyring each for the message and the value: {costs:?}");
+    });
+}
+
+#[test]
+fn a_member_who_returns_is_given_only_the_new_keyrings() {
+    run("30s", PATIENCE, async |Setup { line, slow, fast, .. }| {
+        let writer = Unibus::from_client(fast).keys_in_memory();
+        let users = Box::pin(room_and_users(&writer, 1)).await;
+        let publisher = writer.publisher("notes").await.unwrap();
+        let bus = Unibus::from_client(slow).keys_in_memory();
+
+        let mut costs = Vec::new();
+        for _ in 0..10 {
+            costs.push(add_member(&line, &bus, &users[0]).await);
+            bus.remove_member("notes", &users[0]).await.unwrap();
+            publisher.send("meanwhile").await.unwrap();
+        }
+
+        assert!(costs[9].0 < costs[1].0 * 11 / 10, "{costs:?}");
+        assert_eq!(costs.iter().map(|(_, keys)| *keys).collect::<Vec<_>>(), (2..12).collect::<Vec<_>>());
     });
 }
 

@@ -35,7 +35,7 @@ pub struct Client {
     pub(crate) kept_trust: Option<Arc<KeptTrust>>,
     /// The state of the membership history of the room that this client changed last. It is cached, so that a series of
     /// changes reads that history only once.
-    pub(crate) last_chain: Arc<Mutex<Option<RosterChain>>>,
+    pub(crate) last_chain: Arc<Mutex<Option<Arc<RosterChain>>>>,
 }
 
 impl Clone for Client {

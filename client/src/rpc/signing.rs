@@ -6,6 +6,7 @@
 //! subject.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -133,7 +134,11 @@ impl Client {
     /// in `room`, and returns the resulting state. If `subject` is given, the room must have been created with that
     /// subject.
     #[compiled_once]
-    pub(crate) async fn verify_chain(&self, room: &v1::Room, subject: Option<&Subject>) -> Result<RosterChain, Error> {
+    pub(crate) async fn verify_chain(
+        &self,
+        room: &v1::Room,
+        subject: Option<&Subject>,
+    ) -> Result<Arc<RosterChain>, Error> {
         let id = RoomId::from_bytes(&room.room_id)
             .map_err(|why| Error::new(ErrorCode::VersionSkew, format!("get room: {why}")))?;
         let known = self.last_chain.lock().clone().filter(|chain| chain.room == id);
@@ -166,10 +171,10 @@ impl Client {
     /// Returns `None` if their hashes do not lead to that event.
     async fn follow_chain(
         &self,
-        mut chain: Option<RosterChain>,
+        mut chain: Option<Arc<RosterChain>>,
         id: RoomId,
         room: &v1::Room,
-    ) -> Result<Option<RosterChain>, Error> {
+    ) -> Result<Option<Arc<RosterChain>>, Error> {
         let root = self.find_root().await?;
         let mut page = Vec::new().into_iter();
         loop {
@@ -180,7 +185,9 @@ impl Client {
             if page.as_slice().is_empty() {
                 page = self.roster(id, next_height).await?.into_iter();
             }
-            chain = page.next().and_then(|entry: RosterEntry| RosterChain::after(chain, id, &entry.event?, root));
+            let before = chain.map(Arc::unwrap_or_clone);
+            let next = |entry: RosterEntry| RosterChain::after(before, id, &entry.event?, root);
+            chain = page.next().and_then(next).map(Arc::new);
             if chain.is_none() {
                 return Ok(None);
             }
@@ -224,14 +231,17 @@ impl Client {
                 room.room_id = id.to_bytes();
             }
             let chain = Box::pin(self.verify_chain(&room, subject)).await?;
-            let Some(event) = change(&chain) else { return Ok(None) };
+            let Some(event) = change(chain.as_ref()) else { return Ok(None) };
             let event = RosterEvent {
                 room_id: room.room_id,
                 height: chain.height + 1,
                 previous_hash: chain.head.clone(),
                 ..event
             };
-            if let Some(answer) = Box::pin(self.try_append_event(&chain, event)).await? {
+            let policy = event.policy.filter(|policy| policy.encrypt || policy.sign).unwrap_or(chain.policy);
+            let root = Box::pin(self.root_for_room(&chain.subject, policy)).await?;
+            if let Some((signed, answer)) = Box::pin(self.try_append_event(&chain, event)).await? {
+                self.keep_chain(chain, &signed, root);
                 return Ok(Some(answer));
             }
         }
@@ -239,15 +249,13 @@ impl Client {
         Err(Error::new(ErrorCode::SequenceMismatch, message))
     }
 
-    /// Signs a membership event and asks the nodes to append it to the room's history. Returns `None` if another change
-    /// was appended first.
+    /// Signs a membership event and asks the nodes to append it to the room's history. Returns it with their answer, or
+    /// `None` if another change was appended first.
     async fn try_append_event(
         &self,
         chain: &RosterChain,
         event: RosterEvent,
-    ) -> Result<Option<v1::AppendRosterResponse>, Error> {
-        let policy = event.policy.filter(|policy| policy.encrypt || policy.sign).unwrap_or(chain.policy);
-        let root = self.root_for_room(&chain.subject, policy).await?;
+    ) -> Result<Option<(Signed, v1::AppendRosterResponse)>, Error> {
         let mut recorder = None;
         if let Some(pins) = &self.pins {
             let Some(approved) = pins.approve(chain, &event).await? else { return Ok(None) };
@@ -263,14 +271,22 @@ impl Client {
         };
         let Some(answer) = answer else { return Ok(None) };
 
-        *self.last_chain.lock() = RosterChain::after(Some(chain.clone()), chain.room, &event, root);
-        let entry = RosterEntry { event: Some(event), actor: Some(actor), sequence: answer.sequence };
+        let entry = RosterEntry { event: Some(event.clone()), actor: Some(actor), sequence: answer.sequence };
         // The pins and the journal each protect without the other.
         let journaled = Box::pin(self.journal_own_event(chain, &entry)).await;
         if let Some(record) = recorder {
             record(entry).await?;
         }
-        journaled.map(|()| Some(answer))
+        journaled.map(|()| Some((event, answer)))
+    }
+
+    /// Keeps `chain`, extended by `event`, for the next change of its room.
+    fn keep_chain(&self, chain: Arc<RosterChain>, event: &Signed, root: Option<Root>) {
+        let mut last = self.last_chain.lock();
+        // Without a second reference, the chain is extended in place instead of being copied with all its members.
+        *last = None;
+        let room = chain.room;
+        *last = RosterChain::after(Some(Arc::unwrap_or_clone(chain)), room, event, root).map(Arc::new);
     }
 
     #[compiled_once]

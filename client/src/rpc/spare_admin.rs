@@ -112,7 +112,7 @@ impl Client {
         rooms.retain(|room| room.own_role() == RoomRole::Admin);
         for room in rooms {
             match self.verify_chain(&room, None).await {
-                Ok(chain) => subjects.extend(self.wants_spare_admin(&chain).await?.then_some(chain.subject)),
+                Ok(chain) => subjects.extend(self.wants_spare_admin(&chain).await?.then(|| chain.subject.clone())),
                 Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::RoomClosed) => {}
                 Err(error) => return Err(error),
             }

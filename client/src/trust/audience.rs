@@ -40,18 +40,45 @@ impl Verifier {
     /// Updates a room's roster in `rooms`, verifies the devices of its members, and returns them as the room's
     /// audience.
     pub(crate) async fn read_audience(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<Audience, Error> {
+        Box::pin(self.read_audience_of(rooms, room, None)).await
+    }
+
+    /// Returns the [readers](Audience::readers) that belong to `user`. For a member, it fetches no other member's devices.
+    pub(crate) async fn read_readers_of(
+        &self,
+        rooms: &mut VerifiedRooms,
+        room: RoomId,
+        user: &Handle,
+    ) -> Result<Vec<ReaderKey>, Error> {
+        // An invitation counts only if its signer is among the readers, so it needs all of them.
+        let only = Some(user).filter(|user| rooms.roster(room).is_some_and(|it| it.reader_key(user).is_some()));
+        let mut readers = Box::pin(self.read_audience_of(rooms, room, only)).await?.readers;
+        readers.retain(|reader| reader.user == *user);
+        Ok(readers)
+    }
+
+    /// With `only`, the audience lacks the other members, so no keyring may be made from its terms.
+    async fn read_audience_of(
+        &self,
+        rooms: &mut VerifiedRooms,
+        room: RoomId,
+        only: Option<&Handle>,
+    ) -> Result<Audience, Error> {
         for _ in 0..AUDIENCE_READ_ATTEMPTS_MAX {
             // Load the known users before asking the nodes: a newer device list that another program saves meanwhile
             // must not make the nodes' answer look outdated.
-            let met = self.read(list_pinned_users).await?;
+            let met = match only {
+                Some(user) => vec![user.clone()],
+                None => self.read(list_pinned_users).await?,
+            };
             let known = self.load_user_pins(&met).await?;
-            let Some(mut answer) = self.fetch_audience(rooms, room).await? else { continue };
+            let Some(mut answer) = self.fetch_audience(rooms, room, only).await? else { continue };
             self.client.notice_access(answer.roster.as_ref().and_then(|page| page.access.as_ref())).await?;
             self.read_roster_from_page(rooms, room, answer.roster.take()).await?;
 
             let roster = &rooms[room];
             if roster.head() == answer.roster_hash && roster.epoch() == answer.epoch {
-                return self.verify_audience(rooms, room, &known, answer).await;
+                return self.verify_audience(rooms, room, only, &known, answer).await;
             }
             // The room has changed meanwhile, or a restore has lost the newest events or bumps of the loaded roster.
             rooms.drop_roster(room);
@@ -64,13 +91,19 @@ impl Verifier {
     }
 
     /// Fetches all pages of a room's members and their devices. Returns `None` if the room changed between two pages.
-    async fn fetch_audience(&self, rooms: &VerifiedRooms, room: RoomId) -> Result<Option<GetAudienceResponse>, Error> {
+    async fn fetch_audience(
+        &self,
+        rooms: &VerifiedRooms,
+        room: RoomId,
+        only: Option<&Handle>,
+    ) -> Result<Option<GetAudienceResponse>, Error> {
         let roster = rooms.roster(room);
         let request = GetAudienceRequest {
             room: Some(RoomKey::from(room).wire()),
             from_height: roster.map_or(0, |roster| roster.next_height()),
             from_epoch: roster.map_or(0, |roster| roster.next_bump_epoch()),
             page_token: String::new(),
+            only_user: only.map(Handle::to_string).unwrap_or_default(),
         };
         let mut answer = self.client.audience(request.clone()).await?;
         while !answer.next_page_token.is_empty() {
@@ -90,14 +123,19 @@ impl Verifier {
         &self,
         rooms: &VerifiedRooms,
         room: RoomId,
+        only: Option<&Handle>,
         known: &BTreeMap<Handle, Acquaintance>,
         answer: GetAudienceResponse,
     ) -> Result<Audience, Error> {
         let shown: BTreeMap<&str, &AudienceMember> =
             answer.members.iter().filter_map(|member| Some((&*member.user.as_ref()?.handle, member))).collect();
         let known_end_changes = self.client.core.ends.lock().changes();
+        let wanted = match only {
+            Some(user) => Vec::from_iter(rooms[room].reader_key(user).map(|fingerprint| (user.clone(), fingerprint))),
+            None => rooms[room].readers(),
+        };
         let mut members = Vec::new();
-        for (user, fingerprint) in rooms[room].readers() {
+        for (user, fingerprint) in wanted {
             let member = shown.get(user.as_str()).copied();
             members.extend(self.verify_member_devices(room, member, user, fingerprint).await?);
         }

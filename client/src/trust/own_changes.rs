@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
-use parking_lot::Mutex;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
@@ -28,16 +27,36 @@ impl Verifier {
     /// that it makes.
     pub(crate) fn pinning_client(&self) -> Client {
         let mut client = self.client.clone();
-        client.pins = Some(Arc::new(VerifierPins { verifier: self.clone(), last_changed_roster: Mutex::default() }));
+        client.pins = Some(Arc::new(VerifierPins { verifier: self.clone() }));
         client
+    }
+
+    /// Verifies a room like [`verify_room`](Self::verify_room), for a change or for what follows one. If this program has
+    /// made the room's newest event, the earlier ones are not read again.
+    pub(crate) async fn verify_changed_room(
+        &self,
+        rooms: &mut VerifiedRooms,
+        subject: &Subject,
+        room: &Room,
+    ) -> Result<Option<RoomId>, Error> {
+        let is_current =
+            |(id, roster): &mut (RoomId, Roster)| room.room_id == id.0[..] && roster.head() == room.roster_hash;
+        let last = self.shared.last_changed_roster.lock().take_if(is_current);
+        if let Some((id, roster)) = last {
+            rooms.insert_uncompared(id, roster);
+            self.read_roster(rooms, id).await?;
+        }
+        self.verify_room(rooms, subject, room, LookupPurpose::Read).await
+    }
+
+    /// Keeps a room's roster for the next [`verify_changed_room`](Self::verify_changed_room).
+    pub(crate) fn keep_changed_roster(&self, mut rooms: VerifiedRooms, room: RoomId) {
+        *self.shared.last_changed_roster.lock() = rooms.drop_roster(room).map(|roster| (room, roster));
     }
 }
 
 struct VerifierPins {
     verifier: Verifier,
-    /// The verified membership history of the room that was changed last. It is cached, so that a series of changes
-    /// verifies each signature only once.
-    last_changed_roster: Mutex<Option<Roster>>,
 }
 
 impl Pins for VerifierPins {
@@ -162,13 +181,13 @@ impl VerifierPins {
     /// Verifies the room whose membership is about to be changed (`chain`), with the same checks as for reading. If the
     /// room is encrypted or signed, `rooms` then holds its verified roster.
     async fn verify_room_of_chain(&self, rooms: &mut VerifiedRooms, chain: &RosterChain) -> Result<(), Error> {
-        let last = self.last_changed_roster.lock().take().filter(|roster| roster.head() == chain.head);
-        if let Some(roster) = last {
-            rooms.insert_uncompared(chain.room, roster);
-            self.verifier.read_roster(rooms, chain.room).await?;
-        }
-        let room = Room { room_id: chain.room.to_bytes(), policy: Some(chain.policy), ..Room::default() };
-        self.verifier.verify_room(rooms, &chain.subject, &room, LookupPurpose::Read).await.map(drop)
+        let room = Room {
+            room_id: chain.room.to_bytes(),
+            policy: Some(chain.policy),
+            roster_hash: chain.head.clone(),
+            ..Room::default()
+        };
+        self.verifier.verify_changed_room(rooms, &chain.subject, &room).await.map(drop)
     }
 
     /// Fetches the membership history of a room that has failed verification, for example because a restore has lost
@@ -200,7 +219,7 @@ impl VerifierPins {
             return self.verifier.unpin_room(&mut rooms, chain.subject.as_str(), chain.room).await;
         }
         self.verifier.check_roster(&mut rooms, chain.room, Some(roster)).await?;
-        *self.last_changed_roster.lock() = rooms.drop_roster(chain.room);
+        self.verifier.keep_changed_roster(rooms, chain.room);
         Ok(())
     }
 

@@ -111,8 +111,8 @@ impl Verifier {
         room: RoomId,
         user: &str,
     ) -> Result<Vec<Recipient>, Error> {
-        let members = rooms.roster(room).map(Roster::readers).unwrap_or_default();
-        let Some((user, fingerprint)) = members.into_iter().find(|(member, _)| member.as_str() == user) else {
+        let Ok(user) = user.parse::<Handle>() else { return Ok(Vec::new()) };
+        let Some(fingerprint) = rooms.roster(room).and_then(|roster| roster.reader_key(&user)) else {
             return Ok(Vec::new());
         };
         let known = self.load_user_pins([&user]).await?;

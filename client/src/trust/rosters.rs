@@ -53,6 +53,7 @@ impl Verifier {
         end_session: impl FnOnce(&mut Records<'_>, RoomId),
     ) -> Result<(), Error> {
         rooms.drop_roster(roster.room);
+        self.shared.last_changed_roster.lock().take();
         self.shared.observer.roster_changed(roster.room, None);
         self.change(|records| {
             let pins = load_pins(records, roster.room)?.set_back_to(roster.anchor);
@@ -322,7 +323,8 @@ pub(crate) fn save_ended_memberships(
     roster: &mut Roster,
 ) -> Result<(), Error> {
     let mut pins = load_pins(records, room)?;
-    pins.ended = roster.merge_ended_memberships(&pins.ended);
+    roster.merge_ended_memberships(&pins.ended);
+    pins.ended.clone_from(roster.ended_memberships());
     save_pins(records, room, &pins);
     Ok(())
 }

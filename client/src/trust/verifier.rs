@@ -50,6 +50,9 @@ pub(super) struct SharedByClones {
     /// The verified creation events of the rooms whose creators have passed [the check](Verifier::check_creator) of
     /// their right to create the room.
     pub(super) accepted_creations: parking_lot::Mutex<BTreeMap<RoomId, RoomCreation>>,
+    /// The verified roster of the room that this program has changed last, so that a series of changes fetches and
+    /// verifies each event only once.
+    pub(super) last_changed_roster: parking_lot::Mutex<Option<(RoomId, Roster)>>,
     pub(super) certified_guest_cache: parking_lot::Mutex<GuestCache>,
     /// The highest history number that the nodes have reported to this program with a room's membership. The number
     /// changes with each restore of the cluster from a backup.
@@ -73,6 +76,7 @@ impl Verifier {
             trust,
             observer,
             accepted_creations: parking_lot::Mutex::default(),
+            last_changed_roster: parking_lot::Mutex::default(),
             certified_guest_cache: parking_lot::Mutex::default(),
             history: AtomicU64::new(0),
             roster_save_count: AtomicU64::new(0),

@@ -135,12 +135,35 @@ impl VerifiedDevices {
         answer: &GetDeviceListResponse,
         now_ms: u64,
     ) -> Result<Option<Self>, DevicesError> {
+        Self::read_among(cluster, user, answer, now_ms, |_| true)
+    }
+
+    /// Like [`read`](Self::read), but only `device` can be live, so the signatures of the others need no check.
+    pub fn read_one(
+        cluster: ClusterId,
+        user: Handle,
+        answer: &GetDeviceListResponse,
+        device: DeviceId,
+        now_ms: u64,
+    ) -> Result<Option<Self>, DevicesError> {
+        let is_wanted =
+            |signed: &Signed| signed.decode_unverified::<DeviceBundle>().is_ok_and(|it| it.device_id == device.0[..]);
+        Self::read_among(cluster, user, answer, now_ms, is_wanted)
+    }
+
+    fn read_among(
+        cluster: ClusterId,
+        user: Handle,
+        answer: &GetDeviceListResponse,
+        now_ms: u64,
+        is_wanted: impl Fn(&Signed) -> bool,
+    ) -> Result<Option<Self>, DevicesError> {
         let Some(signed) = &answer.device_list else { return Ok(None) };
         let list: DeviceList = signed
             .verify(cluster, &[&answer.user_key])
             .map_err(|error| DevicesError::new(&user, &error.to_string()))?;
         let mut live = Vec::new();
-        for bundle in &answer.bundles {
+        for bundle in answer.bundles.iter().filter(|bundle| is_wanted(bundle)) {
             let device = verify_bundle(cluster, bundle, &user, &answer.user_key);
             let device = device.map_err(|reject| DevicesError::new(&user, &reject.message))?;
             let is_listed = list.bundle_hashes.iter().any(|hash| hash[..] == device.hash);

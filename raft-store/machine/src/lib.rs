@@ -99,5 +99,6 @@ pub use room::capacity::QueueFill;
 pub use room::id_window::id_window_ms;
 pub use room::is_ephemeral;
 pub use room::roster::verify_roster;
+pub use room::roster_index::RosterIndex;
 pub use rows::{MemoryRows, Rows, key};
 pub use state::StateDeadlines;

@@ -7,7 +7,7 @@ use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::limits::WRAPS_PER_REQUEST_MAX;
 use unibus_proto::signed::sha256;
 use unibus_proto::v1::{AddWrapsRequest, FindMissingWrapsRequest, ListKeyringsRequest, MissingWraps, Room, Signed};
-use unibus_trust::{ReaderKey, Roster};
+use unibus_trust::{ReaderKey, Roster, VerifiedDevices};
 
 use super::Keyrings;
 use super::keyring::{Keyring, KeyringWrapper, LockedKeyring};
@@ -66,12 +66,29 @@ pub(crate) struct KeyringCursor {
     /// For each keyring that this device has failed to decrypt so far, the hash of the room's newest membership event
     /// at the time when the keyring was made.
     pub(super) unopened_roster_events: Vec<[u8; 32]>,
+    /// The devices to which the keyrings go, if those that this device has given to all of them before are left out.
+    unless_given_to: Option<Vec<Bytes>>,
+    /// The number of keyrings that the nodes have left out so far.
+    left_out: usize,
 }
 
 impl KeyringCursor {
     /// Creates a cursor at the room's first keyring.
     pub fn new(room: RoomId) -> Self {
-        Self { room, after: None, invitation: None, unopened_roster_events: Vec::new() }
+        Self {
+            room,
+            after: None,
+            invitation: None,
+            unopened_roster_events: Vec::new(),
+            unless_given_to: None,
+            left_out: 0,
+        }
+    }
+
+    /// Creates a cursor with which no keyring is given to the same readers twice. A member who returns to a room then
+    /// costs only the keyrings that were made meanwhile.
+    pub fn without_repeats(room: RoomId) -> Self {
+        Self { unless_given_to: Some(Vec::new()), ..Self::new(room) }
     }
 }
 
@@ -92,8 +109,13 @@ impl Keyrings {
     /// page.
     pub(crate) async fn fetch_next_keyrings(&self, cursor: &mut KeyringCursor) -> Result<Option<Vec<Keyring>>, Error> {
         let after = cursor.after.map(|id| Bytes::copy_from_slice(&id)).unwrap_or_default();
-        let page =
-            self.client.keyrings(ListKeyringsRequest { room: Some(RoomKey::from(cursor.room).wire()), after }).await?;
+        let room = Some(RoomKey::from(cursor.room).wire());
+        let unless_given_to = cursor.unless_given_to.clone().unwrap_or_default();
+        let core = &self.client.core;
+        let request = ListKeyringsRequest { room, after, unless_given_to };
+        let answer = core.keyrings_list(&core.target(Target::Any), request).await?;
+        cursor.left_out = cursor.left_out.saturating_add(answer.left_out as usize);
+        let page = answer.keyrings;
         let last = page.last().and_then(|stored| stored.keyring.as_ref()).map(|signed| signed.payload_hash());
         if last <= cursor.after {
             return Ok(None);
@@ -122,20 +144,23 @@ impl Keyrings {
     }
 
     /// Shares each of a room's keyrings for which `is_chosen` is true, by storing a copy of its secret that is
-    /// encrypted for each of `readers`. Returns the number of those keyrings.
+    /// encrypted for each of `readers`. Returns the number of those keyrings, with any that the cursor has left out.
     pub(crate) async fn give_chosen_keyrings(
         &self,
         cursor: &mut KeyringCursor,
         readers: &[ReaderKey],
         is_chosen: impl Fn(&Keyring) -> bool,
     ) -> Result<usize, Error> {
-        let mut given = 0;
+        if let Some(devices) = &mut cursor.unless_given_to {
+            *devices = readers.iter().map(|reader| reader.device.to_bytes()).collect();
+        }
+        let mut given: usize = 0;
         while let Some(mut keyrings) = self.fetch_next_keyrings(cursor).await? {
             keyrings.retain(&is_chosen);
             given += keyrings.len();
             self.give_keyrings(cursor.room, &keyrings, readers).await?;
         }
-        Ok(given)
+        Ok(given.saturating_add(cursor.left_out))
     }
 
     /// Stores a copy of each keyring's secret that is encrypted for each of `readers`.
@@ -199,12 +224,24 @@ impl Keyrings {
     /// them. The nodes report which device lacks which keyring, but only verified readers of the room get one, so a
     /// lying node cannot obtain a keyring for an outsider.
     pub(crate) async fn share_state(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<SharedState, Error> {
+        Box::pin(self.share_state_with(rooms, room, None)).await
+    }
+
+    /// Like [`share_state`](Self::share_state). With `only`, it serves just that member, at a cost that does not depend on
+    /// the number of the others.
+    pub(crate) async fn share_state_with(
+        &self,
+        rooms: &mut VerifiedRooms,
+        room: RoomId,
+        only: Option<&Handle>,
+    ) -> Result<SharedState, Error> {
         let mut shared = SharedState::default();
         if !rooms[room].may_have_any_keyring() {
             return Ok(shared);
         }
         let core = &self.client.core;
-        let mut request = FindMissingWrapsRequest { room_id: room.to_bytes(), after: Bytes::new() };
+        let only_user = only.map(Handle::to_string).unwrap_or_default();
+        let mut request = FindMissingWrapsRequest { room_id: room.to_bytes(), after: Bytes::new(), only_user };
         let mut readers = None;
         loop {
             let page = core.find_missing_wraps(&core.target(Target::Any), request.clone()).await?.keyrings;
@@ -219,7 +256,10 @@ impl Keyrings {
                 };
                 let readers = match &mut readers {
                     Some(readers) => readers,
-                    None => readers.insert(self.verifier.read_audience(rooms, room).await?.state_readers),
+                    None => readers.insert(match only {
+                        Some(user) => self.verifier.read_readers_of(rooms, room, user).await?,
+                        None => self.verifier.read_audience(rooms, room).await?.state_readers,
+                    }),
                 };
                 // A roster without the keyring's event may lack a removal that came before it.
                 let is_known = rooms[room].contains(&roster_event_of(&keyring));
@@ -230,7 +270,7 @@ impl Keyrings {
                 let lacking = readers.iter().filter(|reader| device_ids.iter().any(|id| id[..] == reader.device.0[..]));
                 let wraps: Vec<_> = lacking.filter_map(|reader| wrapper.wrap(&keyring, reader)).collect();
                 shared.given += wraps.len();
-                if wraps.len() < device_ids.len() && shared.excluded.is_empty() {
+                if only.is_none() && wraps.len() < device_ids.len() && shared.excluded.is_empty() {
                     let members = rooms[room].members().into_iter().map(|(user, _)| user);
                     shared.excluded = members.filter(|user| readers.iter().all(|it| it.user != *user)).collect();
                 }
@@ -311,7 +351,10 @@ impl Keyrings {
     async fn fetch_own_device_reader_key(&self, device: DeviceId) -> Result<ReaderKey, Error> {
         let identity = self.client.identity();
         let known = self.verifier.load_user_pins([&identity.handle]).await?;
-        let devices = self.verifier.fetch_verified_devices(&identity.handle).await?;
+        let answer = self.client.device_list(&identity.handle).await?;
+        let now_ms = self.client.core.platform.wall_ms();
+        let devices =
+            VerifiedDevices::read_one(self.client.cluster_id(), identity.handle.clone(), &answer, device, now_ms)?;
         let devices = devices.filter(|devices| devices.fingerprint == sha256(identity.user_key.as_bytes()));
         let mut readers = Vec::new();
         if let Some(mut devices) = devices {
@@ -339,8 +382,7 @@ impl Keyrings {
         earlier_key: bool,
     ) -> Result<(usize, usize), Error> {
         let room = cursor.room;
-        let mut readers = self.verifier.read_audience(rooms, room).await?.readers;
-        readers.retain(|reader| reader.user == *user);
+        let readers = self.verifier.read_readers_of(rooms, room, user).await?;
         let roster: &Roster = &rooms[room];
         if readers.is_empty() {
             return Ok((0, 0));

@@ -130,8 +130,7 @@ impl Keyrings {
             return self.share_state(&mut rooms, room).await.map(|_| false);
         }
 
-        let mut readers = self.verifier.read_audience(&mut rooms, room).await?.readers;
-        readers.retain(|reader| reader.user == *to);
+        let readers = self.verifier.read_readers_of(&mut rooms, room, to).await?;
         if readers.is_empty() {
             let message = format!(
                 "{to} has no active device under the key that the room has recorded; after `user rekey`, run: unibusctl \

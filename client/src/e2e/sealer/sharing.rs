@@ -3,12 +3,13 @@
 use unibus_macros::compiled_once;
 use unibus_proto::id::{DeviceId, Handle, RoomId};
 use unibus_proto::subject::Subject;
+use unibus_proto::v1::Room;
 
-use super::{Sealer, SealerState};
+use super::Sealer;
 use crate::e2e::keyrings::giving::{KeyringCursor, ReturnedKeys, SharedKeyrings};
 use crate::e2e::keyrings::succession::HeldKeyrings;
 use crate::e2e::letters::history::GivenHistory;
-use crate::trust::verifier::LookupPurpose;
+use crate::trust::rooms::VerifiedRooms;
 use crate::{Error, ErrorCode};
 
 #[compiled_once]
@@ -43,20 +44,40 @@ impl Sealer {
         earlier_key: Option<bool>,
     ) -> Result<Option<GivenHistory>, Error> {
         let found = self.client.room(subject).await?;
-        let SealerState { rooms, letters, .. } = &mut *self.state.lock().await;
-        let Some(room) = self.verifier.verify_room(rooms, subject, &found, LookupPurpose::Read).await? else {
-            return Ok(None);
+        let mut rooms = VerifiedRooms::default();
+        let given = match Box::pin(self.verifier.verify_changed_room(&mut rooms, subject, &found)).await? {
+            Some(room) => Box::pin(self.give_history(&mut rooms, (room, &found), user, earlier_key)).await?,
+            None => None,
         };
-        self.verifier.read_roster(rooms, room).await?;
-        self.keyrings.share_state(rooms, room).await?;
+        // A signed room has no keys to give, but it has a roster too.
+        if let Ok(room) = RoomId::from_bytes(&found.room_id) {
+            self.verifier.keep_changed_roster(rooms, room);
+        }
+        Ok(given)
+    }
+
+    /// Does the work of [`share_history_keys`](Self::share_history_keys) in a room that `rooms` has verified.
+    async fn give_history(
+        &self,
+        rooms: &mut VerifiedRooms,
+        (room, found): (RoomId, &Room),
+        user: &Handle,
+        earlier_key: Option<bool>,
+    ) -> Result<Option<GivenHistory>, Error> {
+        // A repair serves all readers, and relies on nothing that was given before.
+        let is_repair = earlier_key.is_some();
+        let only = Some(user).filter(|user| !is_repair && rooms[room].reader_key(user).is_some());
+        self.keyrings.share_state_with(rooms, room, only).await?;
+
         let roster = &rooms[room];
         let shares = roster.policy().share_history;
         let has_keyrings = roster.may_have_keyrings();
-        if !(shares || roster.shares_waiting_jobs() || has_keyrings && earlier_key.is_some()) {
+        if !(shares || roster.shares_waiting_jobs() || has_keyrings && is_repair) {
             return Ok(None);
         }
 
-        if has_keyrings && earlier_key.is_some() && roster.members().iter().all(|(member, _)| member != user) {
+        let subject = roster.subject().to_owned();
+        if has_keyrings && is_repair && roster.role_and_key_at(user.as_str(), u64::MAX).is_none() {
             let message = format!(
                 "{user} is not a member of room {subject}; to add them, run: unibusctl room member add {subject} {user}"
             );
@@ -64,15 +85,14 @@ impl Sealer {
         }
 
         let mut given = GivenHistory { keys: 0, devices: 0, missed: 0 };
-        let keeps_sessions = letters.keeps_sessions_of(room).await?;
-        let shares_sessions = shares && (!roster.uses_keyrings() || keeps_sessions);
+        let letters = &mut self.state.lock().await.letters;
+        let shares_sessions = shares && (!rooms[room].uses_keyrings() || letters.keeps_sessions_of(room).await?);
         // Keyrings come first: they need no file, so they also reach the members of a work queue.
         if has_keyrings {
-            let (keyrings, readers) = self
-                .keyrings
-                .give_keyrings_to_member(rooms, &mut KeyringCursor::new(room), user, earlier_key == Some(true))
-                .await?;
-            if readers == 0 && earlier_key.is_some() {
+            let mut cursor = if is_repair { KeyringCursor::new(room) } else { KeyringCursor::without_repeats(room) };
+            let (keyrings, readers) =
+                self.keyrings.give_keyrings_to_member(rooms, &mut cursor, user, earlier_key == Some(true)).await?;
+            if readers == 0 && is_repair {
                 let message = format!(
                     "{user} cannot be given keys of room {subject}: the user is revoked, has no active device, has a new \
                      user key, or was removed by a change that a restore has lost. In the last two cases, remove the member \
@@ -84,7 +104,7 @@ impl Sealer {
             given.devices = if keyrings > 0 { readers } else { 0 };
         }
         if shares_sessions {
-            let sessions = letters.share_sessions(rooms, room, &found, user).await?;
+            let sessions = letters.share_sessions(rooms, room, found, user).await?;
             given.keys += sessions.keys;
             given.devices = given.devices.max(sessions.devices);
             given.missed = sessions.missed;

@@ -80,6 +80,8 @@ pub struct Roster {
     /// and the first sequence to which it applies.
     epoch_bumps: Vec<(u64, u64)>,
     roles_and_keys_by_sequence: BTreeMap<Handle, Vec<(u64, RoleAndKey)>>,
+    /// The fingerprints of the current admins' user keys.
+    admin_keys: BTreeMap<Handle, [u8; 32]>,
     /// The sequence of each roster event, by the event's SHA-256.
     event_sequences: BTreeMap<[u8; 32], u64>,
     /// The hashes of the membership events right after which the room's settings let new members read earlier messages.
@@ -143,6 +145,7 @@ impl Roster {
             signed_epochs: Vec::new(),
             epoch_bumps: Vec::new(),
             roles_and_keys_by_sequence: BTreeMap::new(),
+            admin_keys: BTreeMap::new(),
             event_sequences: BTreeMap::new(),
             shared_history_events: BTreeSet::new(),
             event_heights: BTreeMap::new(),
@@ -189,10 +192,10 @@ impl Roster {
         self.history
     }
 
-    /// Adds `ended` to the ids of the periods of membership that are known to have ended, and returns the combined set.
-    pub fn merge_ended_memberships(&mut self, ended: &BTreeSet<u64>) -> BTreeSet<u64> {
-        self.ended_membership_ids.extend(ended);
-        self.ended_membership_ids.clone()
+    /// Adds `ended` to the ids of the periods of membership that are known to have ended.
+    pub fn merge_ended_memberships(&mut self, ended: &BTreeSet<u64>) {
+        let new: Vec<u64> = ended.difference(&self.ended_membership_ids).copied().collect();
+        self.ended_membership_ids.extend(new);
     }
 
     /// Returns the removals and demotions that were applied since the last call, each with the id of its membership.
@@ -222,6 +225,12 @@ impl Roster {
     /// The [members](Self::members) who are given keys: all but the [excluded](Self::excluded) ones.
     pub fn readers(&self) -> Vec<(Handle, [u8; 32])> {
         self.members().into_iter().filter(|(user, _)| !self.is_excluded(user)).collect()
+    }
+
+    /// Returns the fingerprint of a user's key, if the user is one of the [readers](Self::readers).
+    pub fn reader_key(&self, user: &Handle) -> Option<[u8; 32]> {
+        let (_, fingerprint) = self.roles_and_keys_by_sequence.get(user)?.last()?.1?;
+        (!self.is_excluded(user)).then_some(fingerprint)
     }
 
     fn is_excluded(&self, user: &Handle) -> bool {
@@ -260,9 +269,7 @@ impl Roster {
 
     /// The room's time of creation and its current admins.
     pub fn lineage(&self) -> Lineage {
-        let current = self.roles_and_keys_by_sequence.values().filter_map(|standings| standings.last()?.1);
-        let admins = current.filter(|(role, _)| *role == RoomRole::Admin).map(|(_, fingerprint)| fingerprint);
-        Lineage { created_ms: self.room_row.created_ms, admins: admins.collect() }
+        Lineage { created_ms: self.room_row.created_ms, admins: self.admin_keys.values().copied().collect() }
     }
 
     /// Returns whether this room is a legitimate successor of an `earlier` one: an admin of that room has created this
@@ -443,6 +450,10 @@ impl Roster {
         } else {
             self.ended_membership_ids.extend(self.membership_ids.remove(&user));
         }
+        match standing {
+            Some((RoomRole::Admin, fingerprint)) => self.admin_keys.insert(user.clone(), fingerprint),
+            _ => self.admin_keys.remove(&user),
+        };
         self.roles_and_keys_by_height.entry(user.clone()).or_default().push((self.height, standing));
         self.roles_and_keys_by_sequence.entry(user).or_default().push((sequence, standing));
     }

@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use unibus_proto::id::RoomId;
 use unibus_proto::row::{ExpiringRun, RoomRow, RosterRow};
-use unibus_proto::v1::Header;
+use unibus_proto::v1::{Header, SequenceRange};
 
 pub(crate) use self::check::check_invariants;
 pub(crate) use self::expiring::skip_expired_messages;
@@ -103,6 +103,28 @@ pub(crate) fn count_jobs_from(rows: &dyn Rows, (id, room): (RoomId, &RoomRow), f
 /// Counts the jobs (the entries that consumers deliver) that a room still stores within `range`.
 pub(crate) fn count_jobs_in(rows: &dyn Rows, room: (RoomId, &RoomRow), range: Range<u64>) -> u64 {
     count_jobs_from(rows, room, range.start).saturating_sub(count_jobs_from(rows, room, range.end))
+}
+
+/// Like [`count_jobs_in`], for many ranges. `events` are the sequences of all roster events, so none is searched for.
+pub(crate) fn count_jobs_within(
+    rows: &dyn Rows,
+    (id, room): (RoomId, &RoomRow),
+    ranges: &[SequenceRange],
+    events: &[u64],
+) -> u64 {
+    // Two events that share sequence 0 count once.
+    let events = events.get(usize::from(room.spare_admin_at_creation)..).unwrap_or_default();
+    let skips_any = room.floor < room.next_sequence && skips::count_skipped_from(rows, (id, room), room.floor) > 0;
+    let count_from = |from: u64| {
+        let from = from.max(room.floor);
+        if from >= room.next_sequence {
+            return 0;
+        }
+        let later_events = events.len() - events.partition_point(|sequence| *sequence < from);
+        let skipped = if skips_any { skips::count_skipped_from(rows, (id, room), from) } else { 0 };
+        (room.next_sequence - from).saturating_sub(later_events as u64 + skipped)
+    };
+    ranges.iter().map(|range| count_from(range.start).saturating_sub(count_from(range.end))).sum()
 }
 
 /// Counts the entries in `range` that are not changes of the room's members or settings. Entries that the room has

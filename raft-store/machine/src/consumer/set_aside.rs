@@ -12,10 +12,9 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use unibus_proto::id::{ConsumerName, Handle, RoomId};
-use unibus_proto::row::{ConsumerRow, MemberRow, RoomRow, RosterRow};
+use unibus_proto::row::{ConsumerRow, MemberRow, RoomRow};
 use unibus_proto::v1::settlement::Outcome;
-use unibus_proto::v1::{Reject, RoomPolicy, RosterEvent, RosterOp, SequenceRange, Settlement};
-use unibus_trust::shares_waiting_jobs;
+use unibus_proto::v1::{Reject, SequenceRange, Settlement};
 
 use super::cursor::Cursor;
 use super::dead::DeadLetterShelf;
@@ -26,6 +25,7 @@ use crate::apply::Machine;
 use crate::backlog;
 use crate::key::Key;
 use crate::level::REOPENED_JOBS_LEVEL;
+use crate::room::roster_index::RosterIndex;
 use crate::rows::{self, Rows};
 use crate::step::Step;
 
@@ -237,62 +237,7 @@ pub(super) fn count_jobs(rows: &dyn Rows, room: (RoomId, &RoomRow), ranges: &[Se
     ranges.iter().map(|range| backlog::count_jobs_in(rows, room, range.start..range.end)).sum()
 }
 
-/// Returns the ranges of sequences during which none of `users` was entitled to the room's encryption keys, in
-/// ascending order. Returns `None` if the roster cannot be read.
-fn unreadable_ranges(
-    rows: &dyn Rows,
-    (id, room): (RoomId, &RoomRow),
-    users: &BTreeSet<String>,
-) -> Option<Vec<SequenceRange>> {
-    let mut members = BTreeSet::new();
-    let mut policy = RoomPolicy::default();
-    let mut changes = Vec::new();
-    for height in 0..=room.roster_height {
-        let entry = rows::get::<RosterRow>(rows, &Key::Roster(id, height))?.entry?;
-        let event: RosterEvent = entry.event?.decode_unverified().ok()?;
-        let op = event.op();
-        if matches!(op, RosterOp::Create | RosterOp::Policy) {
-            policy = event.policy?;
-        }
-        if matches!(op, RosterOp::Remove | RosterOp::Leave) && event.returning_key.is_empty() {
-            members.remove(&event.subject_user);
-        } else if matches!(op, RosterOp::Create | RosterOp::Add) && users.contains(&event.subject_user) {
-            members.insert(event.subject_user);
-        }
-        changes.push((entry.sequence, !members.is_empty(), policy));
-    }
-
-    let mut times: Vec<SequenceRange> = Vec::new();
-    let mut end = room.next_sequence;
-    let mut gets_history = false;
-    for (start, is_member, policy) in changes.into_iter().rev() {
-        gets_history |= is_member && policy.share_history;
-        let may_read = is_member || !policy.encrypt || policy.share_history && gets_history;
-        match times.last_mut() {
-            _ if may_read => {}
-            Some(later) if later.start == end => later.start = start,
-            _ => times.push(SequenceRange { start, end }),
-        }
-        end = start;
-    }
-    times.reverse();
-    Some(times)
-}
-
 impl Machine {
-    /// Counts the stored messages whose keys a room does not share with the member `user`, because they are from
-    /// outside the membership. An admin may have given those keys all the same. Call it only on a shard.
-    pub fn closed_messages(&self, id: RoomId, user: &str) -> u64 {
-        let Some(room) = self.room(id) else { return 0 };
-        let is_encrypted = room.policy.is_some_and(|policy| policy.encrypt);
-        // These checks spare most rooms the reading of their whole roster.
-        if !is_encrypted || shares_waiting_jobs(&room) || backlog::count_jobs_from(self.rows(), (id, &room), 0) == 0 {
-            return 0;
-        }
-        let closed = unreadable_ranges(self.rows(), (id, &room), &BTreeSet::from([user.to_owned()]));
-        count_jobs(self.rows(), (id, &room), &closed.unwrap_or_default())
-    }
-
     /// Returns the ranges of sequences that a consumer should skip because `worker` cannot decrypt the entries in
     /// `unreadable`. Each range is a whole period around such an entry in which none of the consumer's users was a
     /// member. Returns `None` if `worker` is not a member, joined before all the entries, or has just been given
@@ -313,7 +258,10 @@ impl Machine {
         if has_new_keys(self.rows(), room, users.iter().map(String::as_str), self.log_time()) {
             return None;
         }
-        let mut times = unreadable_ranges(self.rows(), (room, &self.room(room)?), &users)?;
+        let row = self.room(room)?;
+        let mut index = RosterIndex::default();
+        index.update(self.rows(), (room, &row))?;
+        let mut times = index.unreadable_ranges(&row, &users);
         times.retain(|time| {
             unreadable.iter().map(settled_range).any(|range| range.start < time.end && time.start < range.end)
         });

@@ -18,6 +18,7 @@ pub(crate) mod purge;
 pub(crate) mod retention;
 pub(crate) mod rollback;
 pub(crate) mod roster;
+pub(crate) mod roster_index;
 pub(crate) mod spans;
 pub(crate) mod timeline;
 

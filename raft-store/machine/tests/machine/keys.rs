@@ -304,7 +304,7 @@ fn create_encrypted(creator: &Person, subject: &str) -> Command {
     })
 }
 
-fn sealed(epoch: u64, session: usize) -> OutgoingMessage {
+pub fn sealed(epoch: u64, session: usize) -> OutgoingMessage {
     let (session_id, ciphertext) = (vec![1; session].into(), Bytes::from_static(b"?"));
     let body = SealedBody { session_id, epoch, ciphertext, ..SealedBody::default() };
     OutgoingMessage { body: body.encode_to_vec().into(), ..OutgoingMessage::default() }

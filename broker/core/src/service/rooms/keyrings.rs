@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use prost::Message;
 use unibus_machine::effective_role;
 use unibus_proto::code::ErrorCode;
@@ -33,7 +34,8 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
         let after: Option<Handle> = check::parse_page_token(&request.page_token)?;
-        let (permit, users) = self.members_page_after_barriers(caller, &wanted, after.as_ref()).await?;
+        let only = parse_only_user(&request.only_user)?;
+        let (permit, users) = self.members_page_after_barriers(caller, &wanted, after.as_ref(), only.as_ref()).await?;
 
         let mut members = users.iter().map(|user| self.audience_member(&permit, user)).collect::<Outcome<Vec<_>>>()?;
         let is_more = check::truncate_to_page(&mut members, AUDIENCE_PAGE_SIZE, Message::encoded_len);
@@ -75,11 +77,14 @@ impl<E: Env> Service<E> {
         caller: &Caller,
         wanted: &RoomLookup,
         after: Option<&Handle>,
+        only: Option<&Handle>,
     ) -> Outcome<(Permit, Vec<Handle>)> {
         let (user, _) = caller.user()?;
         let members_of = |permit: &Permit| -> Outcome<Vec<Handle>> {
-            let page =
-                self.shards().group(permit.shard)?.view(|it| it.members(permit.room, after, AUDIENCE_PAGE_SIZE + 1));
+            let page = self.shards().group(permit.shard)?.view(|machine| match only {
+                Some(user) => Vec::from_iter(machine.member(permit.room, user).map(|member| (user.clone(), member))),
+                None => machine.members(permit.room, after, AUDIENCE_PAGE_SIZE + 1),
+            });
             Ok(page.into_iter().map(|(user, _)| user).collect())
         };
         let confirm = |users: &[Handle]| {
@@ -225,7 +230,7 @@ impl<E: Env> Service<E> {
         };
 
         let keyring = replica.view(|machine| machine.keyring(permit.room, &id, &readers));
-        let given = replica.view(|machine| machine.state_keyring_readers(permit.room, &id)).unwrap_or_default();
+        let given = replica.view(|machine| machine.state_keyring_readers(permit.room, &id, None)).unwrap_or_default();
         let audience = self.state_audience(&permit)?;
         let lacks_wraps = audience.iter().flat_map(|(_, devices)| devices).any(|device| !given.contains(device));
         Ok(GetNamingKeyResponse { keyring, lacks_wraps, readable_ids_ms })
@@ -243,7 +248,8 @@ impl<E: Env> Service<E> {
     pub async fn list_keyrings(&self, caller: &Caller, request: ListKeyringsRequest) -> Outcome<ListKeyringsResponse> {
         let readers = self.wrap_recipient_ids(caller)?;
         let wanted = RoomLookup::of(request.room.as_ref())?;
-        let after = parse_optional_id("after", &request.after)?;
+        let mut after = parse_optional_id("after", &request.after)?;
+        let given_to = parse_given_to(&request.unless_given_to)?;
         if after.is_none()
             && let Some(missing) = self.rotate_epochs_after_revocation(caller.user()?.0).await.pop()
         {
@@ -252,16 +258,36 @@ impl<E: Env> Service<E> {
         let permit = self.linearizable_permit(caller, &wanted, Action::Read).await?;
         let invited: Vec<_> = readers.into_iter().chain(self.accepted_invitation_device_id(caller.user()?.0)).collect();
         let since = permit.member_since_sequence();
-        let mut keyrings: Vec<_> = self.shards().group(permit.shard)?.view(|machine| {
-            let ids = machine.keyring_ids(permit.room, after, PAGE_MAX as usize);
-            let with_wraps = |id: &[u8; 32]| {
-                let is_due = machine.is_due_to_invitee((permit.room, &permit.row), *id, since);
-                machine.keyring(permit.room, id, if is_due { &invited[..] } else { &readers[..] })
-            };
-            ids.iter().filter_map(with_wraps).collect()
-        });
-        check::truncate_to_page(&mut keyrings, PAGE_MAX as usize, Message::encoded_len);
-        Ok(ListKeyringsResponse { keyrings })
+        let (_, giver) = caller.user()?;
+        let replica = self.shards().group(permit.shard)?;
+
+        // Each keyring comes with the number of those that were left out before it.
+        let mut found: Vec<(u64, StoredKeyring)> = Vec::new();
+        let mut left_out = 0;
+        while found.is_empty() {
+            let last = replica.view(|machine| {
+                let ids = machine.keyring_ids(permit.room, after, PAGE_MAX as usize);
+                for id in &ids {
+                    let was_given = |reader: &DeviceId| machine.has_given_keyring(permit.room, id, *reader, giver);
+                    if !given_to.is_empty() && given_to.iter().all(was_given) {
+                        left_out += 1;
+                        continue;
+                    }
+                    let is_due = machine.is_due_to_invitee((permit.room, &permit.row), *id, since);
+                    let keyring = machine.keyring(permit.room, id, if is_due { &invited[..] } else { &readers[..] });
+                    found.extend(keyring.map(|keyring| (left_out, keyring)));
+                }
+                ids.last().copied()
+            });
+            if last.is_none() {
+                break;
+            }
+            after = last;
+        }
+
+        check::truncate_to_page(&mut found, PAGE_MAX as usize, |(_, keyring)| keyring.encoded_len());
+        let left_out = found.last().map_or(left_out, |(before, _)| *before);
+        Ok(ListKeyringsResponse { keyrings: found.into_iter().map(|(_, keyring)| keyring).collect(), left_out })
     }
 
     /// Returns the two recipient ids under which the caller may have been given room keys: the id of the caller's
@@ -270,6 +296,25 @@ impl<E: Env> Service<E> {
         let (user, device) = caller.user()?;
         Ok([device, stand_in_device(&self.require_local_user(user)?.user_key)])
     }
+}
+
+/// Parses the handle of the only member that a request concerns, or returns `None` if it concerns all.
+pub(super) fn parse_only_user(handle: &str) -> Outcome<Option<Handle>> {
+    if handle.is_empty() { Ok(None) } else { Ok(Some(check::parse_handle(handle)?)) }
+}
+
+fn parse_given_to(ids: &[Bytes]) -> Outcome<Vec<DeviceId>> {
+    if ids.len() > WRAPS_PER_REQUEST_MAX {
+        let found = ids.len();
+        return Err(Failure::invalid(format!(
+            "unless_given_to: found {found} devices, expected at most {WRAPS_PER_REQUEST_MAX}"
+        )));
+    }
+    let mut devices = ids.iter().map(|id| DeviceId::from_bytes(id)).collect::<Result<Vec<_>, _>>()?;
+    // A repeated id would multiply the lookups for each keyring.
+    devices.sort_unstable();
+    devices.dedup();
+    Ok(devices)
 }
 
 /// Returns `found`, unless the caller's client cannot read the messages under its keyring.

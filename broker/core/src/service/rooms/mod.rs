@@ -272,13 +272,20 @@ impl<E: Env> Service<E> {
             self.remove_room_from_directory(room, shard).await?;
         }
         let closed_messages = match document.op() {
-            RosterOp::Add => {
-                self.shards().group(shard)?.view(|machine| machine.closed_messages(room, &document.subject_user))
-            }
+            RosterOp::Add => self.count_closed_messages(shard, room, &document.subject_user)?,
             _ => 0,
         };
         let room = self.local_permit(user, &wanted, Action::Read).map(|permit| self.describe_room(&permit));
         Ok(AppendRosterResponse { sequence, room, closed_messages })
+    }
+
+    /// Counts the stored messages whose keys a room does not share with the member `user`.
+    fn count_closed_messages(&self, shard: GroupId, room: RoomId, user: &str) -> Outcome<u64> {
+        // The index is taken out, so that reading a long roster holds up no addition in another shard.
+        let mut index = std::mem::take(&mut *self.inner.roster_index.lock());
+        let closed = self.shards().group(shard)?.view(|machine| machine.closed_messages(room, user, &mut index));
+        *self.inner.roster_index.lock() = index;
+        Ok(closed)
     }
 
     /// Verifies a signed change of a room's members or settings before it is proposed, so that an invalid one costs no

@@ -7,7 +7,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{DeviceId, GroupId, Handle, RoomId};
 use unibus_proto::limits::{LOCK_TTL_MIN, PAGE_DEFAULT, PAGE_MAX, ROOM_MEMBERS_MAX, STATE_NAME_BYTES_MAX};
 use unibus_proto::log::{LockRenew, StateWrite, proposal::Command, reply::Reply};
-use unibus_proto::row::ShardState;
+use unibus_proto::row::{MemberRow, ShardState};
 use unibus_proto::signed::stand_in_device;
 use unibus_proto::v1::timetable::Times;
 use unibus_proto::v1::{
@@ -19,7 +19,7 @@ use unibus_proto::validate::check_write;
 use unibus_raft_store::env::{Env, timeout};
 use unibus_raft_store::mutants;
 
-use super::keyrings::parse_optional_id;
+use super::keyrings::{parse_only_user, parse_optional_id};
 use super::older_clients::require_all_readable;
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service, check};
@@ -236,6 +236,7 @@ impl<E: Env> Service<E> {
     ) -> Outcome<FindMissingWrapsResponse> {
         let own = self.wrap_recipient_ids(caller)?;
         let mut after = parse_optional_id("after", &request.after)?;
+        let only = parse_only_user(&request.only_user)?;
         let permit = self.read_permit_after_barrier(caller, &request.room_id).await?;
         if self.shards().group(permit.shard)?.view(|machine| !machine.invitees(permit.room).is_empty()) {
             self.shards().barrier(GroupId::META).await?;
@@ -243,7 +244,9 @@ impl<E: Env> Service<E> {
         let Permit { room, shard, ref row, .. } = permit;
         let replica = self.shards().group(shard)?;
         let mut keyrings = Vec::new();
-        let mut audience = None;
+        let mut audience = only.map(|user| self.state_audience_of(&permit, &user)).transpose()?;
+        let among: Option<Vec<DeviceId>> =
+            audience.as_ref().map(|only| only.iter().flat_map(|(_, devices)| devices).copied().collect());
         let shares_history =
             row.policy.is_some_and(|policy| policy.share_history) || unibus_trust::shares_waiting_jobs(row);
 
@@ -257,7 +260,8 @@ impl<E: Env> Service<E> {
             let Some(last) = ids.last() else { break };
             after = Some(*last);
             for id in &ids {
-                let Some(given) = replica.view(|machine| machine.state_keyring_readers(room, id)) else { continue };
+                let given = replica.view(|machine| machine.state_keyring_readers(room, id, among.as_deref()));
+                let Some(given) = given else { continue };
                 let audience = match &mut audience {
                     Some(audience) => audience,
                     None => audience.insert(self.state_audience(&permit)?),
@@ -287,10 +291,20 @@ impl<E: Env> Service<E> {
         let invitees = self.open_room_invitations(permit)?;
         Ok(members
             .iter()
-            .filter(|(_, member)| unibus_machine::effective_role(member).is_some())
-            .filter_map(|(user, member)| Some((member.since_sequence, self.local_wrap_recipients(user)?)))
+            .filter_map(|(user, member)| self.state_reader(user, member))
             .chain(invitees.iter().map(|(_, reader)| (u64::MAX, vec![*reader])))
             .collect())
+    }
+
+    /// Like [`state_audience`](Self::state_audience), but lists only the member `user`.
+    fn state_audience_of(&self, permit: &Permit, user: &Handle) -> Outcome<Vec<(u64, Vec<DeviceId>)>> {
+        let member = self.shards().group(permit.shard)?.view(|machine| machine.member(permit.room, user));
+        Ok(Vec::from_iter(member.and_then(|member| self.state_reader(user, &member))))
+    }
+
+    fn state_reader(&self, user: &Handle, member: &MemberRow) -> Option<(u64, Vec<DeviceId>)> {
+        unibus_machine::effective_role(member)?;
+        Some((member.since_sequence, self.local_wrap_recipients(user)?))
     }
 
     /// Returns the device ids for which a keyring's secret must be encrypted so that `user` can read: those of the

@@ -83,7 +83,7 @@ impl<E: Env> Service<E> {
         schedules.sort_by_key(|entry| entry.suspended.is_empty());
         let admins = replica.view(|machine| machine.working_admins(room));
         let has_closed_history = member.as_ref().is_some_and(|member| member.all_history_ms > 0)
-            && replica.view(|machine| machine.closed_messages(room, user.as_str())) > 0;
+            && self.count_closed_messages(permit.shard, room, user.as_str())? > 0;
         Ok(Some(Dependency {
             subject: permit.row.subject.clone(),
             role: member.as_ref().and_then(effective_role).map_or(0, i32::from),

@@ -44,8 +44,14 @@ impl Machine {
     }
 
     /// Returns the devices that have been given a keyring, including the device that made it. Returns `None` unless the
-    /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. Call it only on a shard.
-    pub fn state_keyring_readers(&self, room: RoomId, id: &[u8; 32]) -> Option<BTreeSet<DeviceId>> {
+    /// keyring encrypts a current key, lock or schedule, or a stored message of a schedule. With `among`, only the wraps
+    /// of those devices are read. Call it only on a shard.
+    pub fn state_keyring_readers(
+        &self,
+        room: RoomId,
+        id: &[u8; 32],
+        among: Option<&[DeviceId]>,
+    ) -> Option<BTreeSet<DeviceId>> {
         let row: KeyringRow = rows::get(self.rows(), &Key::Keyring(room, *id))?;
         let terms = decode_keyring_terms(&row);
         if !terms.is_for_state || (row.entries == 0 && row.end_sequence <= self.room(room)?.floor) {
@@ -55,9 +61,17 @@ impl Machine {
             Key::Wrap(_, _, reader, _) => Some(reader),
             _ => None,
         };
-        let (from, to) = key::range_of_keyring(ordinal::WRAP, room, id);
-        let wraps = self.rows.scan(&from, &to, usize::MAX);
+        let ranges = match among {
+            Some(devices) => devices.iter().map(|device| key::range_of_wraps(room, id, *device)).collect(),
+            None => vec![key::range_of_keyring(ordinal::WRAP, room, id)],
+        };
+        let wraps: Vec<_> = ranges.iter().flat_map(|(from, to)| self.rows.scan(from, to, usize::MAX)).collect();
         Some(wraps.iter().filter_map(reader).chain(DeviceId::from_bytes(&terms.device_id).ok()).collect())
+    }
+
+    /// Returns whether `giver` has stored a wrap of a keyring for `reader`. Call it only on a shard.
+    pub fn has_given_keyring(&self, room: RoomId, id: &[u8; 32], reader: DeviceId, giver: DeviceId) -> bool {
+        rows::exists(self.rows(), &Key::Wrap(room, *id, reader, giver))
     }
 
     /// Returns the sequence after the last scheduled message that is encrypted under a keyring. Returns `None` while a

@@ -174,7 +174,7 @@ async fn fetch_wraps(client: &Client, room: RoomId) -> std::result::Result<BTree
     let mut wraps = BTreeMap::<[u8; 32], _>::new();
     loop {
         let after = wraps.last_key_value().map(|(id, _)| Bytes::copy_from_slice(id)).unwrap_or_default();
-        let page = client.keyrings(ListKeyringsRequest { room: room.clone(), after }).await?;
+        let page = client.keyrings(ListKeyringsRequest { room: room.clone(), after, ..Default::default() }).await?;
         let known = wraps.len();
         wraps.extend(page.into_iter().filter_map(|stored| Some((stored.keyring?.payload_hash(), stored.wraps))));
         if wraps.len() == known {
