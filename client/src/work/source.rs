@@ -598,8 +598,8 @@ impl JobSource {
         }
 
         // The limit may have been raised, so no job is given up on an old value.
-        let state =
-            self.retry_during_outage(|| self.client().find_consumer(room, &self.name)).await?.unwrap_or_default();
+        let find = || self.client().find_consumer_limits(room.into(), &self.name);
+        let state = self.retry_during_outage(find).await?.unwrap_or_default();
         let deliveries_max = state.settings.unwrap_or_default().deliveries_max;
         self.deliveries_max.lock().insert(room, deliveries_max);
         Ok((deliveries_max, (is_final || deliveries >= deliveries_max) && state.dead < state.dead_max.max(DEAD_MAX)))

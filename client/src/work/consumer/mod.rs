@@ -390,6 +390,18 @@ impl Client {
         Ok(self.list_consumers_named(Some(room.into()), name).await?.consumers.pop())
     }
 
+    /// Like [`find_consumer`](Self::find_consumer), but only the settings and the numbers of dead letters are filled in.
+    pub(crate) async fn find_consumer_limits(
+        &self,
+        room: RoomKey,
+        name: &ConsumerName,
+    ) -> Result<Option<v1::Consumer>, Error> {
+        let name = self.consumer_name(name);
+        let request =
+            v1::ListConsumersRequest { room: Some(room.wire()), name, only_limits: true, ..Default::default() };
+        Ok(self.core.list_consumers(&self.core.target(Target::Any), request).await?.consumers.pop())
+    }
+
     /// Lists the consumers that `name` means in one room, or else in the 100 rooms in which they have the most work.
     pub(crate) async fn list_consumers_named(
         &self,

@@ -43,7 +43,7 @@ pub(super) fn describe_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: Cursor
         unacked: cursor.unacked.leased_count() + waiting,
         dead: cursor.unacked.count(true) + dead::shelf_row_count(cursor.row.dead) - deleted.len() as u32,
         dead_sequences: shown.iter().map(|dead| dead.sequence).collect(),
-        dead_max: if cursor.has_dead_letter_rows { DEAD_LETTERS_MAX } else { DEAD_MAX },
+        dead_max: dead_letters_max(&cursor),
         missed: cursor.row.missed + missed as u64,
         created_ms: cursor.row.created_ms,
         settings: Some(cursor.settings),
@@ -58,6 +58,10 @@ pub(super) fn describe_consumer(rows: &dyn Rows, id: &ConsumerId, cursor: Cursor
         shared_with: cursor.row.shared_with,
         ..Consumer::default()
     }
+}
+
+fn dead_letters_max(cursor: &Cursor) -> u32 {
+    if cursor.has_dead_letter_rows { DEAD_LETTERS_MAX } else { DEAD_MAX }
 }
 
 /// Returns whether a consumer has jobs that are due, ignoring its pause and rate limit. Entries that are not jobs, such
@@ -125,6 +129,20 @@ impl Machine {
         let found = self.describe_range((from, to), limit);
         let last = found.last().filter(|_| found.len() == limit).map(|(id, _)| id.key().encode().into());
         (found.into_iter().map(|(id, consumer)| (id.room, consumer)).collect(), last)
+    }
+
+    /// Describes only what decides whether a failed job becomes a dead letter, and reads no dead letter for it. Returns
+    /// `None` if the consumer does not exist. Call it only on a shard.
+    pub fn consumer_limits(&self, room: RoomId, user: &Handle, name: &ConsumerName) -> Option<Consumer> {
+        let (_, row) = self.consumer_row(room, user, name)?;
+        let cursor = Cursor::new(row, &self.group_row(), self.limits);
+        Some(Consumer {
+            name: name.to_string(),
+            settings: Some(cursor.settings),
+            dead: cursor.unacked.count(true) + dead::shelf_row_count(cursor.row.dead),
+            dead_max: dead_letters_max(&cursor),
+            ..Consumer::default()
+        })
     }
 
     /// Returns a consumer's backlog: the number of jobs that it has yet to deliver. Returns `None` if the consumer does

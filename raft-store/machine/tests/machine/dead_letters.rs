@@ -16,6 +16,7 @@ use unibus_proto::v1::{ConsumerSettings, DeadMessage, FailureReason, SavedConsum
 
 use crate::common::{Log, Person, publish, room_id, rows_of};
 use crate::consumers::{ROOM, WAIT_MS, consumer, fetch, put, settle_waiting, which};
+use crate::growth::count_reads;
 
 /// A consumer that delivers once, of a room with jobs at the sequences from 1 on.
 fn with_jobs(mut log: Log, jobs: u64) -> Log {
@@ -45,6 +46,18 @@ fn fail(log: &mut Log, count: u32, outcome: Outcome) {
         reasons: sequences.iter().map(reason).collect(),
         ..ConsumerAck::default()
     }));
+}
+
+#[test]
+fn the_limits_of_a_consumer_are_known_without_reading_a_dead_letter() {
+    let mut log = with_jobs(Log::newest_shard(), 20);
+    fail(&mut log, 20, Outcome::Term);
+    let (user, name) = ("alice".parse().unwrap(), "work".parse().unwrap());
+
+    let (limits, reads) = count_reads(&log, |machine| machine.consumer_limits(room_id(ROOM), &user, &name).unwrap());
+
+    assert_eq!((limits.settings, limits.dead, limits.dead_max), (consumer(&log).settings, 20, DEAD_LETTERS_MAX));
+    assert_eq!(reads, 2, "the rows of the consumer and of its shard");
 }
 
 fn dead(log: &Log) -> Vec<DeadMessage> {

@@ -183,6 +183,11 @@ impl<E: Env> Service<E> {
         };
         let sees_all = is_admin || request.of_all_users && self.decide_action(user, &permit, Action::Oversee).is_ok();
         let replica = self.shards().group(permit.shard)?;
+        if let Some(named) = named.as_ref().filter(|_| request.only_limits) {
+            let consumer = replica.view(|machine| machine.consumer_limits(permit.room, &named.user, &named.name));
+            return Ok(ListConsumersResponse { consumers: Vec::from_iter(consumer), ..Default::default() });
+        }
+
         let (mut found, others) = replica.view(|machine| {
             let mut consumers = machine.consumers_of_all(permit.room);
             let all = consumers.len();
