@@ -11,7 +11,7 @@ use unibus_client::e2e::{Refusal, Trust};
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::proto::limits::{BODY_BYTES_MAX, PRODUCER_LIFETIME};
 use unibus_client::proto::subject::Subject;
-use unibus_client::proto::v1::{RoomPolicy, RoomRetention, RoomRole};
+use unibus_client::proto::v1::{RoomPolicy, RoomRetention, RoomRole, UserRole};
 use unibus_client::{Entry, ErrorCode, Item, Page, ResumePoint, Start, Unibus};
 
 use crate::node::{Node, until};
@@ -182,6 +182,20 @@ fn a_missing_key_is_a_refusal_without_ciphertext_and_no_damage() {
         assert!(refusal.is_some() && refused.body.is_empty(), "{refused:?}");
         let page = bob.read("team.secrets", Start::Earliest, 10).await.unwrap();
         assert!(page.messages[0].refusal.is_some() && page.messages[0].message.body.is_empty(), "{page:?}");
+    });
+}
+
+#[test]
+fn adding_a_user_does_not_copy_the_access_log() {
+    with_bus(async |node, bus| {
+        node.ok("identity new bob");
+        let card = Identity::load(&node.path().join("bob.identity")).unwrap().public_card();
+        let place = async || bus.client().access_log().await.map(|log| (Arc::as_ptr(&log), log.head().height)).unwrap();
+        let (address, height) = place().await;
+
+        bus.client().add_user(&card, UserRole::Member).await.unwrap();
+
+        assert_eq!(place().await, (address, height + 1));
     });
 }
 

@@ -349,10 +349,7 @@ impl Client {
         let head = records.iter().fold(base, |head, record| head.next(&record.entry));
         let known = self.known_access();
         let turn = known.reading.lock().await;
-        let own = known.verified.lock().log.clone();
-        if let Some(mut log) = own.filter(|log| log.head() == base)
-            && Arc::make_mut(&mut log).take(records, Seals::All).is_ok()
-        {
+        if let Some(log) = self.extend_loaded_log(base, records) {
             self.keep_log(&log, self.access_pin(), 0, true, false).await;
             return Ok(());
         }
@@ -364,6 +361,18 @@ impl Client {
             true => Ok(()),
             false => Err(contradiction_error(Some("it lacks the entry that the node has just confirmed".into()))),
         }
+    }
+
+    /// Appends records to the log in memory, and returns it. Returns `None` unless it ends at `base` and accepts them. The
+    /// log is copied only if another task is using it.
+    fn extend_loaded_log(&self, base: Head, records: Vec<AccessRecord>) -> Option<Arc<AccessLog>> {
+        let known = self.known_access();
+        let mut verified = known.verified.lock();
+        let log = verified.log.as_mut().filter(|log| log.head() == base)?;
+        Arc::make_mut(log).take(records, Seals::All).ok()?;
+        // This happens under the lock, so that no task sees the new head with the old ends.
+        self.core.ends.lock().update(|ends| log.update_ends(ends));
+        Some(log.clone())
     }
 
     /// Makes `log` the device's log. The check that needs it is complete without saving, so a full disk does not fail it.
