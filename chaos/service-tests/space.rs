@@ -1,5 +1,6 @@
-//! Full disks: messages go to nodes with space, and are refused in time when there is no majority with space.
+//! Full disks: bodies and values are refused in time as soon as one voter is low, and everything else goes on.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -10,18 +11,20 @@ use unibus_proto::code::{ErrorCode, Outcome};
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PROPOSE_PATIENCE;
 use unibus_proto::log::proposal::Command;
-use unibus_proto::log::{Proposal, UserAdd};
+use unibus_proto::log::{Proposal, PublishBatch, StateWrite};
 use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now, sleep};
 use unibus_raft_store::space::{SpaceLevel, SpaceMarks};
 use unibus_sim_node::sim::env::SimEnv;
 
-use crate::cluster::{Cluster, RETRY_PAUSE, User, add_user, earliest, eventually, identity, shard_of, unique};
+use crate::cluster::{Cluster, RETRY_PAUSE, User, earliest, eventually, shard_of, unique};
 use crate::simulation::simulate;
 
 /// Below the low mark, above the reserve.
 const LOW: u64 = 256 << 20;
+/// Below the reserve.
+const RESERVE: u64 = 64 << 20;
 const NONE: u64 = 0;
 /// Time limit for a refusal.
 const IN_TIME: Duration = Duration::from_millis(PROPOSE_PATIENCE.as_millis() as u64 + 500);
@@ -43,8 +46,8 @@ fn leads_something(cluster: &Cluster, node: u64) -> bool {
 }
 
 impl User {
-    /// This user at each node in turn, as an SDK moves on after a refusal. Messages are stored while two disks have
-    /// space, so the third may fill up completely, and its node then sends clients elsewhere.
+    /// This user at each node in turn, as an SDK moves on after a refusal. A full node that has fallen behind sends
+    /// clients elsewhere.
     fn at_each_node(&self, cluster: &Cluster) -> impl Iterator<Item = Self> {
         (1..=cluster.nodes.len()).cycle().map(|node| {
             let mut moved = self.clone();
@@ -104,17 +107,19 @@ fn a_leader_whose_disk_fills_up_gives_its_groups_away_and_gets_them_back() {
             why.contains("takes no new messages") && why.contains("256 MiB free") && why.contains("enlarge the disk")
         })
         .await;
-        there.publish(&room, 2, &["through the full node"]).await.expect("forwarded to the next leader");
         eventually("it leads nothing", || !leads_something(&cluster, full)).await;
+        let failure = refused(&there, &room, 2).await;
+        assert_eq!(failure.code, ErrorCode::DiskFull, "{failure}");
+        assert!(failure.message.contains(&format!("the disk of n{full} is full")), "{failure}");
         assert_eq!(service.local_status().disk_free_bytes, LOW);
         assert!(!service.local_status().refuses_entries, "it goes on following");
         let mut reader = there.subscribe("ops.full", earliest()).await.expect("it goes on reading");
-        assert_eq!(reader.messages(2).await.len(), 2);
+        assert_eq!(reader.messages(1).await.len(), 1);
 
         leave(&cluster, full, None);
         cluster.spread().await;
         assert!(leads_something(&cluster, full) && cluster.nodes[full as usize - 1].not_ready().is_empty());
-        there.publish(&room, 3, &["after"]).await.expect("stored");
+        there.publish(&room, 2, &["after"]).await.expect("stored");
     });
 }
 
@@ -136,7 +141,7 @@ fn when_every_disk_is_low_messages_are_refused_and_the_rest_goes_on() {
                 "{failure}"
             );
         }
-        // Commands that let retention free space or take access away are still accepted.
+        cluster.user("carol", 2).await.create("ops.new").await;
         alice.change(&room, &bob.identity, Some(RoomRole::Reader)).await;
         (1..=3).for_each(|node| leave(&cluster, node, None));
         eventually("all take messages", || cluster.nodes.iter().all(|node| node.not_ready().is_empty())).await;
@@ -152,7 +157,7 @@ fn p5_the_reason_of_a_full_disk_is_told_when_time_runs_out() {
         leave(&cluster, 1, Some(LOW));
         eventually("there is little space", || shards.meta().space().level() == SpaceLevel::Low).await;
         let proposal =
-            Proposal { at_ms: 0, command: Some(Command::UserAdd(UserAdd::default())), ..Proposal::default() }
+            Proposal { at_ms: 0, command: Some(Command::PublishBatch(PublishBatch::default())), ..Proposal::default() }
                 .encode_to_vec();
         // A quarter of the time for which a node with a full disk waits for another leader.
         let deadline = now::<SimEnv>() + Duration::from_millis(175);
@@ -173,24 +178,26 @@ fn p6_a_revocation_passes_a_full_disk_among_commands_that_do_not() {
         (1..=3).for_each(|node| leave(&cluster, node, Some(LOW)));
         eventually("all are full", || cluster.nodes.iter().all(|node| !node.not_ready().is_empty())).await;
         let service = cluster.service(1);
-        let users: Vec<_> = (0..64).map(|n| add_user(&identity(&format!("user{n}")), UserRole::Member)).collect();
-        let adding = users.into_iter().map(|user| service.add_user(&Caller::Local, user));
+        let request = WriteStateRequest { content: Some(StateContent::default()), ..WriteStateRequest::default() };
+        let put = Command::StateWrite(StateWrite { request: Some(request), ..StateWrite::default() });
+        let groups = service.shards().ids().flat_map(|group| [group; 64]);
+        let putting = groups.map(|group| service.shards().propose(group, put.clone()));
         let revoke = RevokeUserRequest { request_id: unique(16), handle: bob.identity.handle.to_string() };
         let are_answered = AtomicBool::new(false);
-        // More commands wait for an entry of meta than are in flight.
-        let added = async {
-            let added = join_all(adding).await;
+        // In each group, more commands wait for an entry than are in flight.
+        let puts = async {
+            let puts = join_all(putting).await;
             are_answered.store(true, Ordering::Relaxed);
-            added
+            puts
         };
         let revoked = async {
             let revoked = service.revoke_user(&Caller::Local, revoke).await;
             assert!(!are_answered.load(Ordering::Relaxed), "it waited for what is refused");
             revoked
         };
-        let (added, revoked) = join(added, revoked).await;
-        let code = |added: &Result<_, Failure>| added.as_ref().map(|_| ()).map_err(|failure| failure.code);
-        assert!(added.iter().all(|added| code(added) == Err(ErrorCode::DiskFull)), "users are refused");
+        let (puts, revoked) = join(puts, revoked).await;
+        let code = |put: &Result<_, Failure>| put.as_ref().map(|_| ()).map_err(|failure| failure.code);
+        assert!(puts.iter().all(|put| code(put) == Err(ErrorCode::DiskFull)), "values are refused");
         let (user, missing) = revoked.expect("what takes access away passes");
         assert_eq!((user.status(), missing), (UserStatus::Revoked, vec![]), "in every shard too");
     });
@@ -216,16 +223,15 @@ fn with_two_disks_without_any_space_nothing_is_promised() {
         assert!(first.message.contains("MiB free"), "{first}");
         let second = refused(&there, &room, 2).await;
         assert_eq!(second.code, ErrorCode::DiskFull, "{second}");
-        assert!(second.message.contains("1 of 3 voters have enough disk space, but 2 are needed"), "{second}");
+        let names = |node: &u64| second.message.contains(&format!("the disk of n{node} is full"));
+        assert!(followers.iter().all(names), "{second}");
 
-        leave(&cluster, followers[0], None);
-        eventually("there is a majority again", || !refusing(&followers[0])).await;
+        followers.iter().for_each(|node| leave(&cluster, *node, None));
         let begun = now::<SimEnv>();
         while let Err(failure) = there.publish(&room, 2, &["no space"]).await {
             assert!(begun.elapsed() < Duration::from_secs(10), "{failure}");
             sleep::<SimEnv>(RETRY_PAUSE).await;
         }
-        leave(&cluster, followers[1], None);
         let last = cluster.service(followers[1] as usize);
         eventually("the last one catches up", || !refusing(&followers[1]) && last.shards().starved().is_none()).await;
         let through = alice.at(cluster.service(followers[1] as usize)).await;
@@ -253,11 +259,13 @@ fn a_node_that_hears_of_nothing_new_sends_readers_elsewhere() {
         eventually("it refuses entries", || service.local_status().refuses_entries).await;
         assert_eq!(service.shards().starved(), None, "there is nothing that it lacks");
         reading.get(&room).await.expect("what is here is read here");
+        cluster.firewall.cut(NodeId(full));
         let begun = now::<SimEnv>();
         while there.publish(&room, 2, &["elsewhere"]).await.is_err() {
-            assert!(begun.elapsed() < Duration::from_secs(10), "two of three have space");
+            assert!(begun.elapsed() < Duration::from_secs(10), "all nodes that can be reached have space");
             sleep::<SimEnv>(RETRY_PAUSE).await;
         }
+        cluster.firewall.heal(NodeId(full));
         eventually("it knows that it lacks something", || service.shards().starved().is_some()).await;
         let begun = now::<SimEnv>();
         let unread = reading.get(&room).await.map(|_| ());
@@ -333,7 +341,6 @@ async fn until_stored(cluster: &Cluster, user: &User, room: &Room, number: u64) 
 #[test]
 fn a_room_that_is_bounded_makes_room_on_full_disks() {
     simulate(async {
-        // Messages stop before two of three nodes take no entries: otherwise the room could not be bounded either.
         for full in [3, 2] {
             let cluster = Cluster::start_with(3, small_files).await;
             let alice = cluster.user("alice", 1).await;
@@ -347,29 +354,45 @@ fn a_room_that_is_bounded_makes_room_on_full_disks() {
 }
 
 #[test]
-fn a_room_is_bounded_through_another_node_when_one_has_no_space_at_all() {
+fn a_room_is_bounded_although_another_program_has_taken_the_last_byte_of_every_disk() {
     simulate(async {
         let cluster = Cluster::start(3).await;
         let alice = cluster.user("alice", 1).await;
-        let elsewhere = alice.at(cluster.service(2)).await;
         let room = alice.create("ops.big").await;
-        leave(&cluster, 1, Some(NONE));
-        eventually("node 1 leads nothing", || !leads_something(&cluster, 1)).await;
-        elsewhere.create("ops.missed").await;
-        (2..=3).for_each(|node| leave(&cluster, node, Some(LOW)));
+        (1..=3).for_each(|node| leave(&cluster, node, Some(NONE)));
         eventually("all are full", || cluster.nodes.iter().all(|node| !node.not_ready().is_empty())).await;
-        eventually("node 1 is behind", || cluster.service(1).shards().starved().is_some()).await;
-        let refusal = alice.get(&room).await.expect_err("it lacks entries of meta");
-        assert!(refusal.code == ErrorCode::Draining && refusal.message.contains("behind in group meta"), "{refusal}");
 
         let retention = RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() };
-        alice.bound(&cluster, &room, retention).await;
+        alice.try_bound(&room, retention).await.expect("the log has space");
 
-        assert_eq!(elsewhere.get(&room).await.unwrap().policy.unwrap().retention, Some(retention));
+        for node in 1..=3 {
+            let there = alice.at(cluster.service(node)).await;
+            assert_eq!(there.get(&room).await.unwrap().policy.unwrap().retention, Some(retention));
+        }
     });
 }
 
-/// The others go on, and the node with the full disk follows them until it has space again.
+#[test]
+fn messages_that_were_on_their_way_to_disks_that_fill_up_block_nothing() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.late").await;
+        let leads = leader(&cluster, shard_of(&room)).expect("a leader").0;
+        let there = alice.at(cluster.service(leads as usize)).await;
+        let followers: Vec<u64> = (1..=3).filter(|node| *node != leads).collect();
+
+        // The followers notice their disks before the leader hears of them.
+        for node in &followers {
+            leave(&cluster, *node, Some(RESERVE));
+            cluster.service(*node as usize).shards().meta().space().look().await;
+        }
+        there.publish(&room, 1, &["on its way"]).await.expect("stored");
+
+        there.try_bound(&room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await.unwrap();
+    });
+}
+
 #[test]
 fn a_room_that_is_bounded_makes_room_on_the_only_full_disk() {
     simulate(async {
@@ -377,14 +400,95 @@ fn a_room_that_is_bounded_makes_room_on_the_only_full_disk() {
         let alice = cluster.user("alice", 2).await;
         let room = alice.create("ops.big").await;
         shrink_disks(&cluster, 1);
-        let is_full = || !cluster.nodes[0].not_ready().is_empty();
-        let mut number = 1;
-        while !is_full() {
-            publish_large(&alice, &room, number, 4).await.expect("two nodes have space");
-            number += 4;
-        }
+
+        let next = fill(&alice, &room).await;
+        assert!(!cluster.service(1).local_status().refuses_entries, "the others have stopped in time");
+
         alice.bound(&cluster, &room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
-        eventually("it takes messages again", || !is_full()).await;
+        until_stored(&cluster, &alice, &room, next).await;
+    });
+}
+
+#[test]
+fn a_full_node_that_has_fallen_behind_gets_rid_of_deleted_messages() {
+    // With rare snapshots, the leader's log still has the messages that the node has missed.
+    for snapshot_log_bytes in [1 << 20, 16 << 20] {
+        simulate(async move {
+            let cluster = Cluster::start_with(3, |store| {
+                small_files(store);
+                store.snapshot_log_bytes = snapshot_log_bytes;
+                store.space = SpaceMarks { low_bytes: 32 << 20, reserve_bytes: 28 << 20 };
+            })
+            .await;
+            let alice = cluster.user("alice", 2).await;
+            let room = alice.create("ops.big").await;
+            for number in (1..1_920).step_by(16) {
+                publish_large(&alice, &room, number, 16).await.expect("stored");
+            }
+            cluster.firewall.cut(NodeId(1));
+            sleep::<SimEnv>(Duration::from_secs(5)).await;
+            for number in (1_921..2_304).step_by(16) {
+                publish_large(&alice, &room, number, 16).await.expect("stored");
+            }
+            // The second time takes what the node has freed of its log meanwhile.
+            for _ in 0..2 {
+                cluster.hosts.disks().next().expect("a node").fill(Some(26 << 20));
+                sleep::<SimEnv>(Duration::from_secs(20)).await;
+            }
+            cluster.firewall.heal(NodeId(1));
+            sleep::<SimEnv>(Duration::from_secs(10)).await;
+            let applied = |node| cluster.service(node).shards().group(shard_of(&room)).unwrap().applied_index();
+            assert!(applied(1) < applied(2), "it has no space for the messages that it has missed");
+
+            alice.bound(&cluster, &room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await;
+            // The others take two snapshots, each after up to 15 s.
+            sleep::<SimEnv>(Duration::from_secs(30)).await;
+
+            eventually("it is ready", || cluster.nodes[0].not_ready().is_empty()).await;
+            until_stored(&cluster, &alice, &room, 2_305).await;
+        });
+    }
+}
+
+#[test]
+fn a_follower_that_is_low_on_space_frees_its_log_although_the_leaders_have_plenty() {
+    simulate(async {
+        let cluster = Cluster::start_with(3, |store| {
+            store.wal.file_bytes = 1 << 20;
+            store.wal.spare_files = 2;
+        })
+        .await;
+        let alice = cluster.user("alice", 2).await;
+        let room = alice.create("ops.big").await;
+        for number in (1..512).step_by(16) {
+            publish_large(&alice, &room, number, 16).await.expect("stored");
+        }
+        let disk = cluster.hosts.disks().next().expect("a node");
+        let is_log = |path: &Path| path.parent().is_some_and(|dir| dir.ends_with("wal"));
+        let log_files = || disk.file_sizes().iter().filter(|(path, _)| is_log(path)).count();
+        assert!(log_files() > 8);
+
+        leave(&cluster, 1, Some(LOW));
+
+        eventually("it keeps at most two files and a spare", || log_files() <= 3).await;
+    });
+}
+
+#[test]
+fn the_status_follows_data_that_grows_fast() {
+    simulate(async {
+        let cluster = Cluster::start(1).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.growing").await;
+        let used = || cluster.service(1).local_status().disk_used_bytes;
+        let before = used();
+
+        for number in (1..2_048).step_by(16) {
+            publish_large(&alice, &room, number, 16).await.expect("stored");
+        }
+        sleep::<SimEnv>(Duration::from_secs(2)).await;
+
+        assert!(used() >= before + (32 << 20), "{before} bytes before, and {} after", used());
     });
 }
 

@@ -357,12 +357,29 @@ impl<E: Env> Group<E> {
         // Other groups must not wait for this group's rewrites.
         self.0.replica.wait_for_rewrites().await?;
         let _one = self.0.snapshot_build_lock.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
+        let had_older = self.0.replica.snapshots.purge_bound().is_some();
         let built = self.0.replica.build_snapshot(&self.0.synced).await?;
         self.0.raft.trigger().snapshot().await.map_err(|e| stopped(e.to_string()))?;
         if let Some(bound) = self.0.replica.snapshots.purge_bound() {
             self.0.raft.trigger().purge_log(bound).await.map_err(|e| stopped(e.to_string()))?;
+        } else if had_older {
+            // The older snapshot was deleted for its dropped segments. A follower that lags must get the newest one
+            // instead of those messages, for which it may have no space.
+            Box::pin(self.purge_through_newest_snapshot()).await?;
         }
         Ok(built)
+    }
+
+    /// Deletes the older of the two retained snapshots, and purges the log through the newer one. Keeps the log if the
+    /// newer one is damaged, or while an older one is being sent.
+    pub(crate) async fn purge_through_newest_snapshot(&self) -> Result<(), StoreError> {
+        let snapshots = &self.0.replica.snapshots;
+        let Some(index) = snapshots.current().and_then(|newest| newest.index()) else { return Ok(()) };
+        if !snapshots.delete_snapshot_before(index).await? || snapshots.needs_log_entry(index) {
+            return Ok(());
+        }
+        let purged = self.0.raft.trigger().purge_log(index).await;
+        purged.map_err(|error| StoreError::Raft { group: self.id(), why: error.to_string() })
     }
 }
 

@@ -1,9 +1,12 @@
 //! Monitors the free space on this node's disk, and limits what the node accepts as the disk fills.
 //!
-//! There are two thresholds. Below the *low* mark, the node accepts no new messages as a leader, and gives up its
-//! leaderships if other nodes can take them. Below the *reserve*, it also refuses entries from other leaders. The
-//! reserve is kept for votes, commit indexes and purges, and for the checkpoints and snapshots that free log files. The
-//! node thus degrades in steps, and can still keep everything that it has acknowledged.
+//! Only *content* is refused: message bodies and values (see [`stores_content`]). All other commands are small, and
+//! include every remedy, so they are accepted for as long as the log can be written.
+//!
+//! There are two thresholds. While a voter is below the *low* mark, no leader accepts new content, and that voter gives
+//! up its leaderships if other nodes can take them. A node that was away may still have content to catch up on. It
+//! stops doing so below the *reserve*, which is kept for the other commands, for votes, and for the checkpoints and
+//! snapshots that free files.
 //!
 //! A node that is nearly out of file descriptors behaves as below the low mark, because failing to open a file is
 //! fatal.
@@ -14,6 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use unibus_proto::log::proposal::Command;
+use unibus_proto::v1::{StateKind, WriteStateRequest};
 
 use crate::env::{Disk, Env, Instant, InstantOf, WatchReceiver, now, pause};
 use crate::wal::Wal;
@@ -32,13 +37,16 @@ const ASSUME_FULL_AFTER_FAILURE_FOR: Duration = Duration::from_secs(1);
 const RESERVED_FILE_DESCRIPTORS: u64 = 64;
 /// Minimum interval between log messages about refused operations, which their callers retry immediately.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Below the reserve, a node still takes content up to this fraction of its free space. That covers the entries that
+/// were on their way when the disk filled up, and which all later entries would otherwise wait behind.
+const LATE_CONTENT_DIVISOR: u64 = 8;
 
 /// The thresholds of free disk space below which a node refuses writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpaceMarks {
     /// With fewer free bytes than this, the node accepts no new messages.
     pub low_bytes: u64,
-    /// With fewer free bytes than this, the node also refuses the log entries that leaders on other nodes send to it.
+    /// With fewer free bytes than this, the node also stops catching up on the content that other nodes have stored.
     pub reserve_bytes: u64,
 }
 
@@ -58,13 +66,33 @@ pub enum SpaceLevel {
     Enough,
     /// Free space is below the first threshold, `low_bytes`, and the node refuses new messages.
     Low,
-    /// Free space is below the second threshold, `reserve_bytes`, and the node writes only what Raft itself needs.
+    /// Free space is below the second threshold, `reserve_bytes`, and the node stops catching up on content.
     Reserve,
 }
 
 /// Returns whether `error` means that the disk is full or a quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns true if `command` stores message bodies or values, which is all that a full disk refuses.
+pub fn stores_content(command: &Command) -> bool {
+    match command {
+        Command::PublishBatch(_) => true,
+        Command::StateWrite(write) => write.request.as_ref().is_some_and(puts_content),
+        Command::CommandBatch(batch) => batch.commands.iter().flat_map(|one| &one.command).any(stores_content),
+        _ => false,
+    }
+}
+
+fn puts_content(write: &WriteStateRequest) -> bool {
+    match write.kind() {
+        // Workers take locks in order to empty their queues.
+        StateKind::Lock => false,
+        // A rotation replaces each schedule with a copy that is signed again.
+        StateKind::Schedule if write.if_revision > Some(0) => false,
+        _ => write.content.is_some(),
+    }
 }
 
 /// Monitors the free space on a node's disk, and tells what the node may still accept.
@@ -78,6 +106,8 @@ pub struct Space<E: Env> {
 struct State<E: Env> {
     free_bytes: u64,
     level: SpaceLevel,
+    /// Bytes of content that were taken since free space fell below the reserve.
+    late_content_bytes: u64,
     /// True if fewer than [`RESERVED_FILE_DESCRIPTORS`] descriptors are free.
     lacks_descriptors: bool,
     /// The time and the error text of the last failed allocation.
@@ -102,6 +132,7 @@ impl<E: Env> Space<E> {
         let state = State {
             free_bytes: u64::MAX,
             level: SpaceLevel::Enough,
+            late_content_bytes: 0,
             lacks_descriptors: false,
             last_allocation_failure: None,
             refusal_logged_at: None,
@@ -118,6 +149,7 @@ impl<E: Env> Space<E> {
                 self.note_failure(why);
             }
             self.look().await;
+            wal.set_disk_low(self.level() >= SpaceLevel::Low);
             tokio::select! {
                 biased;
                 _ = stop.changed() => return,
@@ -145,6 +177,9 @@ impl<E: Env> Space<E> {
             let before = state.level;
             state.free_bytes = free;
             state.level = self.marks.level(free, before);
+            if state.level < SpaceLevel::Reserve {
+                state.late_content_bytes = 0;
+            }
             (before, state.level)
         };
         match level.cmp(&before) {
@@ -214,7 +249,18 @@ impl<E: Env> Space<E> {
         self.refusal_if_level_reached(SpaceLevel::Low)
     }
 
-    /// Returns the reason why this node refuses entries from other leaders, or `None` if it accepts them.
+    /// Decides whether a node below its reserve still takes `bytes` of content, and counts them if it does.
+    pub(crate) fn admit_late_content(&self, bytes: u64) -> bool {
+        let mut state = self.state();
+        let fits = state.late_content_bytes + bytes <= state.free_bytes / LATE_CONTENT_DIVISOR;
+        if fits {
+            state.late_content_bytes += bytes;
+        }
+        fits
+    }
+
+    /// Returns the reason why this node may refuse entries from other leaders, or `None` if it accepts all of them.
+    /// Unless an allocation [has failed](Self::has_failed), it still accepts the entries without content.
     pub fn refuses_entries(&self) -> Option<String> {
         self.refusal_if_level_reached(SpaceLevel::Reserve)
     }
@@ -281,9 +327,62 @@ impl SpaceMarks {
 
 #[cfg(test)]
 mod tests {
+    use unibus_proto::log::{AccessAppend, CommandBatch, DeviceListPut, Proposal, PublishBatch, StateWrite, Tick};
+    use unibus_proto::v1::{Signed, StateContent};
+
     use super::*;
     use crate::env::timeout;
     use crate::testing::{FREE_BYTES_FILE, TestEnv};
+
+    #[test]
+    fn only_bodies_and_values_are_content() {
+        let write = |kind: StateKind, is_put: bool, if_revision| {
+            let content = is_put.then(StateContent::default);
+            let request = WriteStateRequest { kind: kind.into(), content, if_revision, ..Default::default() };
+            Command::StateWrite(StateWrite { request: Some(request), ..StateWrite::default() })
+        };
+        let batch = |commands: [Command; 2]| {
+            let commands = commands.map(|command| Proposal { command: Some(command), ..Proposal::default() });
+            Command::CommandBatch(CommandBatch { commands: commands.into() })
+        };
+        let tick = || Command::Tick(Tick::default());
+
+        for command in [
+            Command::PublishBatch(PublishBatch::default()),
+            write(StateKind::Key, true, None),
+            write(StateKind::Key, true, Some(7)),
+            write(StateKind::Schedule, true, None),
+            write(StateKind::Schedule, true, Some(0)),
+            batch([tick(), write(StateKind::Key, true, None)]),
+        ] {
+            assert!(stores_content(&command), "{command:?}");
+        }
+        for command in [
+            write(StateKind::Key, false, None),
+            write(StateKind::Lock, true, None),
+            write(StateKind::Schedule, true, Some(7)),
+            Command::DeviceListPut(DeviceListPut { bundles: vec![Signed::default()], ..DeviceListPut::default() }),
+            Command::AccessAppend(AccessAppend::default()),
+            batch([tick(), tick()]),
+        ] {
+            assert!(!stores_content(&command), "{command:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn late_content_is_bounded_until_the_reserve_is_free_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let leave = |bytes: u64| std::fs::write(dir.path().join(FREE_BYTES_FILE), bytes.to_string()).unwrap();
+        leave(80 << 20);
+        let space = Space::measure(TestEnv::new(1), dir.path().into(), SpaceMarks::default()).await;
+        assert_eq!([6, 6, 4, 1].map(|mib| space.admit_late_content(mib << 20)), [true, false, true, false]);
+
+        for free in [200 << 20, 80 << 20] {
+            leave(free);
+            space.look().await;
+        }
+        assert!(space.admit_late_content(10 << 20));
+    }
 
     #[test]
     fn a_mark_that_was_passed_holds_until_there_is_some_more() {

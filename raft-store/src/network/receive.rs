@@ -1,6 +1,7 @@
 //! Receives a snapshot from a leader. Only missing files are requested, and received files are kept if the stream
 //! breaks.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::Path;
 use std::time::Duration;
@@ -86,25 +87,31 @@ async fn stage_and_receive_snapshot<E: Env>(
     sender: &mut SenderStream<E>,
     manifest: Bytes,
 ) -> Result<SnapshotData, String> {
-    require_space_above_reserve(space)?;
     let staging = Box::pin(sender.with_keep_alive(replica.snapshots.stage(manifest, &replica.segments))).await;
     let staging = staging.map_err(error_text)?.map_err(error_text)?;
     let (missing, tree) = (staging.missing_bytes().await.map_err(error_text)?, estimate_tree_bytes(staging.data()));
-    let above = space.marks().reserve_bytes.saturating_add(tree);
-    space
-        .require_free_bytes("a snapshot and its tables, in addition to the reserve", missing.saturating_add(above))
-        .await?;
-    let data = Box::pin(receive_missing_files(replica, &staging, sender, space)).await?;
+    // The snapshot may borrow from the reserve what it gives back. After a purge, that is how a full node that has
+    // fallen behind gets rid of the deleted messages.
+    let reserve = space.marks().reserve_bytes.saturating_sub(superseded_bytes(replica, staging.data()));
+    let needed = missing.saturating_add(tree).saturating_add(reserve);
+    space.require_free_bytes("a snapshot and its tables, in addition to the reserve", needed).await?;
+    let data = Box::pin(receive_missing_files(replica, &staging, sender, (space, reserve))).await?;
     // The rows become a tree before the snapshot counts, and Raft ends if that fails. So the space for it
     // must be there before Raft hears of the snapshot.
     space.require_free_bytes("the tables of a snapshot", tree).await?;
     Ok(data)
 }
 
-/// Fails if free disk space is below the reserve that the node keeps for Raft's own writes. Data from other nodes must
-/// not use that reserve.
-fn require_space_above_reserve<E: Env>(space: &Space<E>) -> Result<(), String> {
-    space.refuses_entries().map_or(Ok(()), |why| Err(format!("no space for a snapshot: {why}")))
+/// Returns the total size of this node's segment files that the snapshot no longer lists.
+fn superseded_bytes<E: Env>(replica: &Replica<E>, data: &SnapshotData) -> u64 {
+    let listed: BTreeSet<u64> = data.segments.iter().map(|(entry, _)| entry.id).collect();
+    replica.segments.manifest().iter().filter(|entry| !listed.contains(&entry.id)).map(|entry| entry.length).sum()
+}
+
+/// Fails if an allocation has failed, or if fewer than `reserve` bytes were free at the last measurement.
+fn require_reserve<E: Env>(space: &Space<E>, reserve: u64) -> Result<(), String> {
+    let refusal = space.refuses_entries().filter(|_| space.has_failed() || space.free_bytes() < reserve);
+    refusal.map_or(Ok(()), |why| Err(format!("no space for a snapshot: {why}")))
 }
 
 /// Estimates the disk space in bytes that a tree with the snapshot's rows needs.
@@ -113,19 +120,20 @@ fn estimate_tree_bytes(data: &SnapshotData) -> u64 {
     rows.saturating_mul(TREE_BYTES_PER_ROW_BYTE).saturating_add(TREE_BYTES_MIN)
 }
 
-/// Receives the missing files, and verifies the whole snapshot.
+/// Receives the missing files while `reserve` bytes stay free, and verifies the whole snapshot.
 async fn receive_missing_files<E: Env>(
     replica: &Replica<E>,
     staging: &Staging<E>,
     sender: &mut SenderStream<E>,
-    space: &Space<E>,
+    (space, reserve): (&Space<E>, u64),
 ) -> Result<SnapshotData, String> {
+    require_reserve(space, reserve)?;
     let data = staging.data().clone();
     for (number, (path, sum)) in data.files().enumerate() {
         let has = sender.with_keep_alive(staging.has_complete_file(path, sum)).await.map_err(error_text)?;
         if !has.map_err(error_text)? {
             let file = (number, path, sum);
-            Box::pin(receive_file((replica, space), staging, sender, file)).await?;
+            Box::pin(receive_file((replica, space, reserve), staging, sender, file)).await?;
         }
     }
     // Segments of this node that belong to the snapshot may never have been synced.
@@ -134,7 +142,7 @@ async fn receive_missing_files<E: Env>(
 }
 
 async fn receive_file<E: Env>(
-    (replica, space): (&Replica<E>, &Space<E>),
+    (replica, space, reserve): (&Replica<E>, &Space<E>, u64),
     staging: &Staging<E>,
     sender: &mut SenderStream<E>,
     (number, path, sum): (usize, &Path, FileSum),
@@ -149,7 +157,7 @@ async fn receive_file<E: Env>(
     sender.send_request(Request::Want(want)).await.map_err(error_text)?;
     let mut begun = false;
     while !(begun && file.has_expected_length()) {
-        require_space_above_reserve(space)?;
+        require_reserve(space, reserve)?;
         let chunk = sender.receive_chunk().await.map_err(error_text)?;
         if !begun && chunk.offset <= file.length() {
             file.cut(chunk.offset)?;

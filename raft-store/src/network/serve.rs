@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::mpsc;
 use unibus_proto::id::{GroupId, NodeId};
+use unibus_proto::log::{Proposal, proposal::Command};
 use unibus_proto::peer;
 use unibus_proto::peer::raft_request::Request;
 use unibus_proto::peer::raft_response::Response;
@@ -25,7 +26,7 @@ use super::{GroupPeers, StreamKind, receive};
 use crate::codec::{decode_log_id, decode_vote, encode_log_id, required};
 use crate::env::{Duplex, Env, FrameRx, FrameTx, Instant, Net, NetError, Received, now, timeout};
 use crate::group::{Group, GroupInner};
-use crate::space::Space;
+use crate::space::{Space, stores_content};
 use crate::stream::{decode, malformed};
 use crate::types::{Entry, Payload, TypeConfig};
 
@@ -133,16 +134,27 @@ impl<E: Env> AppendAdmission<E> {
     }
 
     /// Returns a reason to refuse `append` if the disk has no space for its entries.
-    ///
-    /// Two kinds of requests may use the disk's reserved space, unless an allocation has just failed: a new leader's
-    /// blank first entry, which must commit before that leader can serve even reads, and probes that resend existing
-    /// entries.
     fn refusal_if_no_space(&self, append: &AppendRequestOf<E>) -> Option<String> {
         let why = self.space.refuses_entries()?;
-        let last = self.peers.log.state().last.map(|id| id.index);
-        let is_news = |entry: &Entry| Some(entry.log_id.index) > last && matches!(entry.payload, Payload::Normal(_));
-        let takes = append.entries.is_empty() || (!self.space.has_failed() && !append.entries.iter().any(is_news));
+        let takes = append.entries.is_empty() || (!self.space.has_failed() && self.may_use_reserve(&append.entries));
         (!takes).then(|| format!("no space for entries: {why}"))
+    }
+
+    /// Decides whether `entries` are stored although free space is below the reserve.
+    fn may_use_reserve(&self, entries: &[Entry]) -> bool {
+        let last = self.peers.log.state().last.map(|id| id.index);
+        let mut content_bytes = 0;
+        // A leader's probe resends entries that this node already has.
+        for entry in entries.iter().filter(|entry| Some(entry.log_id.index) > last) {
+            let Payload::Normal(proposal) = &entry.payload else { continue };
+            match Proposal::decode(proposal.0.clone()).ok().and_then(|proposal| proposal.command) {
+                // No snapshot could be built, and so no file be freed, until the rewritten file is complete.
+                Some(Command::SegmentRewrite(rewrite)) if rewrite.length > self.space.free_bytes() => return false,
+                Some(command) if stores_content(&command) => content_bytes += proposal.0.len() as u64,
+                _ => {}
+            }
+        }
+        content_bytes == 0 || self.space.admit_late_content(content_bytes)
     }
 }
 

@@ -149,17 +149,24 @@ impl<E: Env> LogTrimmer<E> {
             self.disk_full_rounds = (rounds + 1, Some(now::<E>()));
         }
         self.bytes_at_last_trim = length;
-        self.request_all_snapshots(groups).await;
+        self.request_all_snapshots(groups, frees_space).await;
     }
 
     /// Requests a snapshot of every group. The leader of an idle group first proposes an empty entry, because the log
     /// is purged only up to the older of two snapshots, and a second snapshot needs a newer index.
-    async fn request_all_snapshots(&mut self, groups: &[Group<E>]) {
+    ///
+    /// A follower cannot propose, and its leader may have plenty of space. If it `needs_space`, it therefore makes do
+    /// with one snapshot of an idle group.
+    async fn request_all_snapshots(&mut self, groups: &[Group<E>], needs_space: bool) {
         for group in groups {
-            if group.is_leader() && self.last_applied_indexes.get(&group.id()) == Some(&group.applied_index()) {
+            let is_idle = self.last_applied_indexes.get(&group.id()) == Some(&group.applied_index());
+            if is_idle && group.is_leader() {
                 let proposed =
                     timeout::<E, _>(PROPOSAL_TIMEOUT, group.propose(empty_proposal().encode_to_vec().into())).await;
                 tracing::debug!(group = %group.id(), ?proposed, "wrote an empty entry to purge an idle log");
+            } else if is_idle && needs_space {
+                let purged = Box::pin(group.purge_through_newest_snapshot()).await;
+                tracing::debug!(group = %group.id(), ?purged, "purged an idle log to free disk space");
             }
             self.last_applied_indexes.insert(group.id(), group.applied_index());
             group.0.replica.request_snapshot();

@@ -53,6 +53,8 @@ pub(super) struct Spares {
     last_spare_number: u64,
     /// True while a background task is deleting surplus spare files.
     is_removing_surplus: bool,
+    /// True while the disk is so full that messages are refused.
+    is_disk_low: bool,
 }
 
 impl Spares {
@@ -60,6 +62,12 @@ impl Spares {
         let number = |name: &String| name.strip_prefix("spare-").and_then(|number| number.parse().ok());
         let last_spare_number = names.iter().filter_map(number).max().unwrap_or(0);
         Self { ready: names.into(), last_spare_number, ..Self::default() }
+    }
+
+    /// Limits a configured number of spare files. A disk that is low keeps only one, with which the log can go on even
+    /// if another program takes the last byte.
+    fn limit(&self, files: usize) -> usize {
+        if self.is_disk_low { files.min(1) } else { files }
     }
 
     fn add_zeroed_spare(&mut self, name: String) {
@@ -195,7 +203,8 @@ impl<E: Env> FileSet<E> {
         let path = self.path(&file_name(generation));
         let name = {
             let mut spares = lock(&self.spares);
-            let wanted = normal && (spares.ready.len() < config.kept_files || config.file_bytes > CUT_BYTES);
+            let wanted =
+                normal && (spares.ready.len() < spares.limit(config.kept_files) || config.file_bytes > CUT_BYTES);
             wanted.then(|| spares.next_spare_name())
         };
         match &name {
@@ -212,10 +221,25 @@ impl<E: Env> FileSet<E> {
         } else {
             spares.ready.extend(name);
         }
-        if spares.ready.len() > config.kept_files && !std::mem::replace(&mut spares.is_removing_surplus, true) {
-            spawn::<E>(remove_surplus_spares(Arc::downgrade(&self.shared), self.spares.clone()));
-        }
+        drop(spares);
+        start_removing_surplus(&self.shared, &self.spares);
         Ok(())
+    }
+}
+
+/// Records whether the disk is low on space, and starts to delete the spare files that it cannot afford then.
+pub(super) fn set_disk_low<E: Env>(shared: &Arc<Shared<E>>, spares: &Arc<Mutex<Spares>>, is_low: bool) {
+    lock(spares).is_disk_low = is_low;
+    if is_low {
+        start_removing_surplus(shared, spares);
+    }
+}
+
+fn start_removing_surplus<E: Env>(shared: &Arc<Shared<E>>, spares: &Arc<Mutex<Spares>>) {
+    let mut locked = lock(spares);
+    let has_surplus = locked.ready.len() > locked.limit(shared.config.kept_files);
+    if has_surplus && !std::mem::replace(&mut locked.is_removing_surplus, true) {
+        spawn::<E>(remove_surplus_spares(Arc::downgrade(shared), spares.clone()));
     }
 }
 
@@ -252,7 +276,7 @@ async fn remove_surplus_spares<E: Env>(shared: Weak<Shared<E>>, spares: Arc<Mute
         drop(wal);
         let name = {
             let mut spares = lock(&spares);
-            spares.is_removing_surplus = spares.ready.len() > kept;
+            spares.is_removing_surplus = spares.ready.len() > spares.limit(kept);
             if !spares.is_removing_surplus {
                 return;
             }
@@ -300,7 +324,7 @@ async fn prepare_spare_files<E: Env>(
         let (env, dir, bytes) = (wal.env.clone(), wal.dir.clone(), wal.config.file_bytes);
         let name = {
             let mut spares = lock(spares);
-            if spares.ready.len() >= wal.config.spare_files {
+            if spares.ready.len() >= spares.limit(wal.config.spare_files) {
                 return Ok(());
             }
             spares.next_spare_name()

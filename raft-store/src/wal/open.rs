@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use unibus_proto::id::{ClusterId, GroupId};
 
 use super::error::WalError;
-use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_retired_files, spawn_spare_file_task};
+use super::files::{FILE_BYTES_MAX, FileSet, Spares, remove_retired_files, set_disk_low, spawn_spare_file_task};
 use super::frame::{ALIGN, align_up};
 use super::handle::GroupLog;
 use super::ledger::Ledger;
@@ -144,6 +144,11 @@ impl<E: Env> Wal<E> {
     /// needed. Returns true if no file with a serial number below `generation` exists any more.
     pub async fn remove_left_files(&self, generation: u64) -> io::Result<bool> {
         remove_retired_files(&self.shared, &self.spares, generation).await
+    }
+
+    /// Tells the WAL whether the disk is low on space. While it is, the WAL keeps only one spare file.
+    pub fn set_disk_low(&self, is_low: bool) {
+        set_disk_low(&self.shared, &self.spares, is_low);
     }
 
     /// The statistics since the WAL was opened.

@@ -1,9 +1,8 @@
 //! Batches the concurrent commands of a group into log entries. A single command is proposed at once; under load, the
 //! waiting commands are proposed together. Creating many rooms therefore costs few entries.
 //!
-//! Commands that are still accepted when disks are nearly full ([`space::is_allowed_on_full_disk`]) have a queue of
-//! their own. In one entry with refused commands, a revocation would be refused too; queued behind them, it would wait
-//! for their refusal.
+//! Commands that store content ([`stores_content`]) have a queue of their own, because a full disk refuses them. In
+//! one entry with them, a revocation would be refused too; queued behind them, it would wait for their refusal.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -18,9 +17,10 @@ use unibus_proto::log::{CommandBatch, Proposal, Reply, proposal::Command, reply}
 use unibus_raft_store::Committed;
 use unibus_raft_store::distance::extra_depth;
 use unibus_raft_store::env::{Env, InstantOf, now};
+use unibus_raft_store::space::stores_content;
 
 use super::budget::BudgetReservation;
-use super::{Shards, entries, level, space};
+use super::{Shards, entries, level};
 use crate::failure::Failure;
 
 /// Number of entries from one command queue that may be in flight on a local network before further commands wait.
@@ -44,19 +44,19 @@ pub(super) struct QueuedCommand<E: Env> {
 /// The two command queues of a group. The node's byte budget for commands bounds them. Publishes have a separate
 /// budget, so a revocation never waits for a publisher.
 pub(super) struct CommandQueues<E: Env> {
-    allowed_on_full_disk: mpsc::UnboundedSender<QueuedCommand<E>>,
+    content: mpsc::UnboundedSender<QueuedCommand<E>>,
     other: mpsc::UnboundedSender<QueuedCommand<E>>,
 }
 
 impl<E: Env> CommandQueues<E> {
     /// Creates the two queues, and returns their receivers for the tasks that propose the commands.
     pub(super) fn new() -> (Self, [mpsc::UnboundedReceiver<QueuedCommand<E>>; 2]) {
-        let ((allowed_on_full_disk, littles), (other, others)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-        (Self { allowed_on_full_disk, other }, [littles, others])
+        let ((content, contents), (other, others)) = (mpsc::unbounded_channel(), mpsc::unbounded_channel());
+        (Self { content, other }, [contents, others])
     }
 
     fn queue_for(&self, command: &Command) -> &mpsc::UnboundedSender<QueuedCommand<E>> {
-        if space::is_allowed_on_full_disk(command) { &self.allowed_on_full_disk } else { &self.other }
+        if stores_content(command) { &self.content } else { &self.other }
     }
 }
 

@@ -35,11 +35,17 @@ struct FitnessState<E: Env> {
     /// The latest period in which this node refuses to lead any group, because its entries were not committed in time
     /// when it last led.
     backoff: Option<LeadershipBackoff<E>>,
-    /// The time since which this node has been unable to store committed entries because its disk is full, with a
-    /// message for the operator.
-    lacks_entries_since: Option<(InstantOf<E>, String)>,
+    /// The replica that cannot store committed entries because the disk is full, if there is one.
+    starved_replica: Option<StarvedReplica<E>>,
     /// The groups that an admin has moved to this node, each with the time until which it keeps their leadership.
     leadership_kept_until: BTreeMap<GroupId, InstantOf<E>>,
+}
+
+/// A replica that is behind on a full disk, and has applied nothing since `since`.
+struct StarvedReplica<E: Env> {
+    group: GroupId,
+    applied_index: u64,
+    since: InstantOf<E>,
 }
 
 impl<E: Env> Default for LeaderFitness<E> {
@@ -48,7 +54,7 @@ impl<E: Env> Default for LeaderFitness<E> {
             decline_reason: None,
             last_problem: None,
             backoff: None,
-            lacks_entries_since: None,
+            starved_replica: None,
             leadership_kept_until: BTreeMap::new(),
         }))
     }
@@ -107,32 +113,30 @@ impl<E: Env> Shards<E> {
     /// committed; otherwise `None`.
     pub fn starved(&self) -> Option<String> {
         // The remembered state is older than what the disk reports.
-        self.meta().space().refuses_entries()?;
-        let known = self.inner.fitness.lock_state();
-        known
-            .lacks_entries_since
-            .as_ref()
-            .filter(|(since, _)| since.elapsed() >= DISK_FULL_STALE_AFTER)
-            .map(|(_, why)| why.clone())
+        let why = self.meta().space().refuses_entries()?;
+        let (group, since) = self.inner.fitness.lock_state().starved_replica.as_ref().map(|it| (it.group, it.since))?;
+        (since.elapsed() >= DISK_FULL_STALE_AFTER).then(|| {
+            let node = self.name_of(self.node());
+            format!("{node} cannot store new entries and is behind in group {group}: {why}; use another node")
+        })
     }
 
     fn check_entries_missing_on_full_disk(&self) {
-        let behind = |group: &GroupId| {
-            let status = self.group(*group).ok()?.status();
-            (status.committed_index > status.applied_index).then_some(status.committed_index)
+        let is_full = self.meta().space().refuses_entries().is_some();
+        let behind = |group: GroupId| {
+            let status = self.group(group).ok().filter(|_| is_full)?.status();
+            let found = StarvedReplica { group, applied_index: status.applied_index, since: now::<E>() };
+            (status.committed_index > status.applied_index).then_some(found)
         };
-        let found = self.meta().space().refuses_entries().and_then(|why| {
-            let group = self.ids().find(|group| behind(group).is_some())?;
-            let node = self.node();
-            Some(format!(
-                "node {node} cannot store new entries and is behind in group {group}: {why}; use another node"
-            ))
-        });
+        let found: Vec<StarvedReplica<E>> = self.ids().filter_map(behind).collect();
+
+        // A full disk still takes entries without content, and a replica that applies them may be behind at every check.
         let mut known = self.inner.fitness.lock_state();
-        known.lacks_entries_since = found.map(|why| {
-            let since = known.lacks_entries_since.as_ref().map_or_else(now::<E>, |(since, _)| *since);
-            (since, why)
-        });
+        let stands_still = |before: &StarvedReplica<E>| {
+            found.iter().any(|it| it.group == before.group && it.applied_index == before.applied_index)
+        };
+        let unchanged = known.starved_replica.take().filter(stands_still);
+        known.starved_replica = unchanged.or_else(|| found.into_iter().next());
     }
 
     /// Checks for a slow disk, a clock that is ahead, and a lack of disk space, and records what it finds.

@@ -43,13 +43,13 @@ pub struct StoreSection {
     /// Maximum total rate at which the node reads segment files to compact them, in bytes per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compaction_bytes_per_second: Option<u64>,
-    /// Free disk space below which the node accepts no new messages as a leader, and transfers its leaderships. The
-    /// default is at least four times `disk_reserve_bytes`.
+    /// Free disk space below which the cluster accepts no new messages and values, and the node transfers its
+    /// leaderships. The default is at least four times `disk_reserve_bytes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_bytes: Option<u64>,
-    /// Free disk space below which the node also refuses entries from other leaders. This reserve is kept for votes,
-    /// checkpoints and snapshots, without which the log cannot be truncated. The default is at least two write-ahead
-    /// log files.
+    /// Free disk space below which the node also stops catching up on messages and values. This reserve is kept for
+    /// all other commands, and for the checkpoints and snapshots that free files. The default is at least two
+    /// write-ahead log files.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_reserve_bytes: Option<u64>,
 }

@@ -388,7 +388,7 @@ pub struct DiskFull {
     /// MiB of free space below which nodes take no new messages.
     #[arg(long, default_value_t = 96)]
     pub disk_low_mib: u64,
-    /// MiB of free space below which nodes take no entries of other leaders.
+    /// MiB of free space below which nodes stop catching up on messages.
     #[arg(long, default_value_t = 32)]
     pub disk_reserve_mib: u64,
     /// Most messages per second of all publishers together.

@@ -1,5 +1,5 @@
 //! Disks fill up under load, and get space again: that of one node, that of another, and two of three at once. Writes
-//! go to nodes with space or are refused in time, reads go on, nothing acknowledged is lost, and no node is restarted.
+//! are refused in time, reads go on, nothing acknowledged is lost, and no node is restarted.
 
 mod report;
 
@@ -173,9 +173,6 @@ impl<'a> Scene<'a> {
         let to = stage.recorder.now_nanos();
         stage.settle(&mut self.load).await;
         act.gap = gap::longest(&stage.recorder.history(), from, to);
-        if full.len() == 1 {
-            broken.extend(gap::judge(act.gap).err());
-        }
         act.acked = stage.recorder.history().acked().count();
         broken.extend(stage.take_broken());
         if broken.is_empty() {
@@ -204,8 +201,7 @@ impl<'a> Scene<'a> {
         }
         act.said_after = began.elapsed();
         late("a full disk is reported", act.said_after, self.config.say_max, broken);
-        let quorum = 2 * full.len() < stage.floor.nodes.len();
-        if quorum {
+        if 2 * full.len() < stage.floor.nodes.len() {
             let after = led_nothing(stage, full[0], began).await;
             late("a full leader steps down", after, self.config.step_down_max, broken);
             act.stepped_down_after = Some(after);
@@ -220,17 +216,16 @@ impl<'a> Scene<'a> {
                 act.answers = (act.answers.0 + 1, act.answers.1.max(answer.took));
                 late("a write is answered in time", answer.took, self.config.answer_max, broken);
                 match answer.result {
-                    Ok(()) if quorum => {}
-                    Err(error) if !quorum && tells(&error) => {
+                    Err(error) if tells(&error) => {
                         act.refused += 1;
                         act.says = error.to_string();
                     }
                     Ok(()) => broken.push(Violation {
-                        invariant: "P1",
-                        what: "a write was acknowledged while two of three nodes had no space".into(),
+                        invariant: "a full disk stops new messages",
+                        what: "a write was acknowledged while a voter had no space".into(),
                     }),
                     Err(error) => broken.push(Violation {
-                        invariant: "a write through a full node is stored elsewhere, or refused with the reason",
+                        invariant: "a write through a full node is refused with the reason",
                         what: error.to_string(),
                     }),
                 }
