@@ -81,7 +81,7 @@ fn p11_a_node_that_is_cut_off_ends_subscriptions_and_waiting_fetches() {
         assert_eq!(fetched.expect_err("the node is stale").code, ErrorCode::Draining);
         let ended = ended.expect("it ends with a reason");
         assert_eq!(ended.code, ErrorCode::Draining);
-        assert!(ended.message.contains("node 1 is not up to date"), "{ended}");
+        assert!(ended.message.contains("n1 is not up to date"), "{ended}");
     });
 }
 

@@ -30,7 +30,7 @@ fn a_node_without_a_majority_is_not_ready_and_names_no_leader() {
         [2, 3].map(NodeId).iter().for_each(|node| cluster.firewall.cut(*node));
         eventually("it says why", || {
             let why = last.not_ready().join("\n");
-            why.contains("no leader with a majority: 1 of 3 voters are reachable") && why.contains("start node 2, 3")
+            why.contains("no leader with a majority: 1 of 3 voters are reachable") && why.contains("start n2, n3")
         })
         .await;
         assert!(begun.elapsed() < NOTICED, "after {:?}", begun.elapsed());

@@ -192,7 +192,7 @@ fn a_move_that_cannot_be_is_refused_in_words() {
         let cluster = Cluster::start(3).await;
         let refused = at_leader(&cluster, 1).transfer_leader(&Caller::Local, to(1, 9)).await.expect_err("no voter");
         assert_eq!(refused.code, ErrorCode::Invalid);
-        assert!(refused.message.contains("it is not a voter of the group, expected one of 1, 2, 3"), "{refused}");
+        assert!(refused.message.contains("it is not a voter of the group, expected one of n1, n2, n3"), "{refused}");
         let refused = at_leader(&cluster, 1).transfer_leader(&Caller::Local, to(7, 1)).await.expect_err("no group");
         assert_eq!(refused.code, ErrorCode::Invalid);
         let leads = leader(&cluster.service(1), 1).unwrap().0;

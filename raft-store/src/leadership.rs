@@ -78,21 +78,20 @@ impl<E: Env> Group<E> {
 
     fn validate_leadership_transfer(&self, to: NodeId) -> Result<(), String> {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
-        let refused = |why: String| Err(format!("hand over {} to node {to}: {why}", self.id()));
         if metrics.state != ServerState::Leader || metrics.current_leader != Some(self.0.node) {
-            return refused("this node does not lead the group".into());
+            return Err("this node does not lead the group".into());
         }
         if to == self.0.node || !metrics.membership_config.voter_ids().any(|voter| voter == to) {
-            return refused("the target is not another voter of the group".into());
+            return Err("the target is not another voter of the group".into());
         }
         if metrics.membership_config != metrics.committed_membership_config {
-            return refused("a membership change is under way".into());
+            return Err("a membership change is under way".into());
         }
         let matched = metrics.replication.as_ref().and_then(|matched| *matched.get(&to)?).map(|id| id.index);
         let transport = &self.0.peers.transport;
         let in_flight = extra_depth(transport.round_trip(to)) as u64;
         if matched.unwrap_or(0) + in_flight + SUCCESSOR_LAG_ENTRIES_MAX < metrics.last_log_index.unwrap_or(0) {
-            return refused(format!(
+            return Err(format!(
                 "the target's log has only reached {matched:?}, but the leader's ends at {:?}",
                 metrics.last_log_index
             ));
@@ -102,20 +101,20 @@ impl<E: Env> Group<E> {
         let in_time = self.0.peers.progress.link_rate(to, time) as f64 * time.as_secs_f64();
         let missing = self.0.log.bytes_after(matched.unwrap_or(0));
         if in_flight > 0 && missing > SUCCESSOR_TOLERATED_LAG_BYTES + in_time as u64 {
-            return refused(format!("{missing} bytes of the log are still on their way to it; try again"));
+            return Err(format!("{missing} bytes of the log are still on their way to it; try again"));
         }
         let heard = metrics.heartbeat.as_ref().and_then(|heard| *heard.get(&to)?);
         match heard.map(|heard| heard.elapsed()) {
             Some(age) if age <= 2 * transport.timing.heartbeat + transport.allowance(to) => Ok(()),
-            Some(age) => refused(format!(
+            Some(age) => Err(format!(
                 "nothing was heard from the target node for {age:.1?}, expected an answer within two heartbeats; \
                  check that the node is running and reachable"
             )),
-            None => refused(
-                "nothing was heard from the target node so far, expected an answer within two heartbeats; check \
+            None => {
+                Err("nothing was heard from the target node so far, expected an answer within two heartbeats; check \
                  that the node is running and reachable"
-                    .into(),
-            ),
+                    .into())
+            }
         }
     }
 }

@@ -114,7 +114,7 @@ async fn admit_spare<E: Env>(
     }
 
     let replaces = id_of(lost).0;
-    let origin = format!("node {} as the leader", shards.node());
+    let origin = format!("{} as the leader", shards.name_of(shards.node()));
     let heal = NodeHeal { replaces, spare: Some(spare.clone()), directory_id: directory.to_bytes(), origin };
     let proposed = shards.propose_and_see(GroupId::META, Command::NodeHeal(heal)).await;
     proposed.map_err(|failure| format!("the cluster to admit spare {id}: {failure}"))?;
@@ -150,7 +150,9 @@ fn find_replaceable_node<'a, E: Env>(
     let others = rows.iter().filter(|row| matches!(state(row), NodeState::Voter | NodeState::Draining) && *row != lost);
     let is_joining = |node: &NodeId| memberships.iter().any(|group| !group.target_voters().contains(node));
     match others.map(id_of).find(is_joining) {
-        Some(joining) => Err(format!("node {joining} to finish joining the cluster; see `unibusctl node list`")),
+        Some(joining) => {
+            Err(format!("{} to finish joining the cluster; see `unibusctl node list`", shards.name_of(joining)))
+        }
         None => Ok(lost),
     }
 }

@@ -128,7 +128,7 @@ impl<E: Env> Service<E> {
 
     /// Like [`audit_origin`](Self::audit_origin), for a command whose own signatures authorize it.
     pub(super) fn origin_of(&self, caller: &Caller) -> String {
-        let node = self.name_of(self.node());
+        let node = self.shards().name_of(self.node());
         match caller {
             Caller::User { device, .. } => format!("device {device} through {node}"),
             Caller::Local => format!("local socket of {node}"),

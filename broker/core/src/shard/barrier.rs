@@ -99,11 +99,11 @@ impl<E: Env> Shards<E> {
         if replica.leader().is_none() || missing == 0 {
             return self.no_leader(group);
         }
-        let node = self.node();
+        let node = self.name_of(self.node());
         as_overloaded(Failure::new(
             ErrorCode::Overloaded,
             format!(
-                "read: group {group}: node {node} is catching up, and must apply {missing} more log entries \
+                "read: group {group}: {node} is catching up, and must apply {missing} more log entries \
                      before it can answer; try again, or use another node"
             ),
         ))
@@ -146,7 +146,7 @@ impl<E: Env> Shards<E> {
         };
         match timeout::<E, _>(self.silence_max(), replica.read_index_for(vote.map(|vote| (peer, vote)))).await {
             Some(Ok(index)) => Response::ReadIndexed(ReadIndexed { index }),
-            Some(Err(ProposeError::NotLeader { leader })) => not_leader(leader, self.node()),
+            Some(Err(ProposeError::NotLeader { leader })) => not_leader(leader),
             Some(Err(ProposeError::Unknown(why) | ProposeError::Fault(why))) => {
                 to_peer_error_response(&Failure::new(ErrorCode::NoLeader, why))
             }

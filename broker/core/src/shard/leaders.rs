@@ -269,17 +269,11 @@ impl<E: Env> Shards<E> {
         if is_drained_or_leaving(&self.meta().view(|machine| machine.node_rows()), to) {
             let why =
                 "it is drained or being removed; run `unibusctl node undrain` for it first, or choose another node";
-            let message = format!("transfer of group {group} to node {to}: {why}");
-            return Err(Failure::new(ErrorCode::Forbidden, message));
+            return Err(self.transfer_failure(ErrorCode::Forbidden, group, to, why));
         }
         let declined = |why: String| {
-            Failure::new(
-                ErrorCode::Overloaded,
-                format!(
-                    "transfer of group {group} to node {to}: node {to} declines to become the group's leader: \
-                         {why}"
-                ),
-            )
+            let why = format!("it declines to become the group's leader: {why}");
+            self.transfer_failure(ErrorCode::Overloaded, group, to, &why)
         };
         let offer = LeadOffer { group: group.0, keep_ms: keep.as_millis() as u64, ..LeadOffer::default() };
         self.offer_leadership(to, offer).await.map_err(declined)?;

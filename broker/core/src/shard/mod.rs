@@ -31,9 +31,11 @@ use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
 use unibus_proto::id::{GroupId, Handle, NodeId, RoomId};
+use unibus_proto::log::PlannedNode;
 use unibus_raft_store::Group;
 use unibus_raft_store::env::{Env, InstantOf, now, spawn};
 
+use crate::cluster::members::NodeNames;
 use crate::cluster::peer::exchange::Peers;
 use crate::counters::Counters;
 use crate::failure::Failure;
@@ -64,6 +66,8 @@ impl<E: Env> Clone for Shards<E> {
 struct ShardsInner<E: Env> {
     env: E,
     node: NodeId,
+    /// The nodes of this node's plan, which it knows before it has the registry of nodes.
+    planned: Vec<PlannedNode>,
     peers: Peers<E>,
     slots: Vec<GroupSlot<E>>,
     publish_budget: ByteBudget,
@@ -96,7 +100,14 @@ struct GroupSlot<E: Env> {
 impl<E: Env> Shards<E> {
     /// Starts the background tasks of the Raft groups. `groups` must have the metadata group first, and then the shards
     /// in order.
-    pub fn start(env: E, node: NodeId, groups: Vec<Group<E>>, peers: Peers<E>, counters: Arc<Counters>) -> Self {
+    pub fn start(
+        env: E,
+        node: NodeId,
+        planned: Vec<PlannedNode>,
+        groups: Vec<Group<E>>,
+        peers: Peers<E>,
+        counters: Arc<Counters>,
+    ) -> Self {
         let mut runs = Vec::new();
         let slots = groups.into_iter().map(|group| {
             let (batcher, publishes) = Batcher::new();
@@ -123,6 +134,7 @@ impl<E: Env> Shards<E> {
         let inner = ShardsInner {
             env,
             node,
+            planned,
             peers,
             slots,
             publish_budget,
@@ -149,6 +161,16 @@ impl<E: Env> Shards<E> {
     /// The id of this node.
     pub fn node(&self) -> NodeId {
         self.inner.node
+    }
+
+    /// Returns the names by which messages refer to the nodes. Do not call it inside a view of meta.
+    pub(crate) fn names(&self) -> NodeNames {
+        NodeNames::new(&self.meta().view(|machine| machine.node_rows()), &self.inner.planned)
+    }
+
+    /// Returns the name by which messages refer to `node`; see [`names`](Self::names).
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.names().of(node)
     }
 
     /// Number of shard groups.

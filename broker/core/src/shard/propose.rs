@@ -36,8 +36,8 @@ const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 64;
 /// Extra time to wait for the answer to a proposal that was forwarded to a leader which has since lost its leadership.
 /// That node can still answer once the new leader has committed the proposal.
 const OLD_LEADER_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// A proposal that the leader refuses for lack of disk space is retried for this long, because the leader may hand
-/// over. The time covers an election and learning its result.
+/// A proposal that the leader refuses for lack of disk space is retried for this long, because a leader that cannot
+/// write its log hands over. The time covers an election and learning its result.
 const DISK_FULL_RETRY_TIMEOUT: Duration = Duration::from_millis(700);
 /// Retry delay suggested to clients while a group has no leader.
 const NO_LEADER_RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -123,10 +123,10 @@ impl<E: Env> Shards<E> {
             Failure::new(
                 ErrorCode::OutcomeUnknown,
                 format!(
-                    "group {group}: node {} is behind the group's leader: it has applied the log up to entry \
+                    "group {group}: {} is behind the group's leader: it has applied the log up to entry \
                      {applied}, and did not reach entry {index}, which this request needs, within {:.1} s; try \
                      again, or use another node",
-                    self.node(),
+                    self.name_of(self.node()),
                     began.elapsed().as_secs_f64()
                 ),
             )
@@ -250,13 +250,14 @@ impl<E: Env> Shards<E> {
         // A leader that can be reached answers by itself once its entries stop moving.
         let asked = self.ask_leader_on_lane(lane, group, leader, request, NO_TIMEOUT);
         let answer = deadline.run(asked, || self.peers().answered_at(leader)).await;
-        match answer.unwrap_or_else(|| Err(LinkError::Lost(format!("node {leader} has stopped answering")))) {
+        let name = || self.name_of(leader);
+        match answer.unwrap_or_else(|| Err(LinkError::Lost(format!("{} has stopped answering", name())))) {
             Ok(Response::Proposed(Proposed { index, reply: Some(reply) })) => {
                 AttemptOutcome::Done(Box::new(Committed { index, reply }))
             }
             Ok(Response::Error(error)) => self.attempt_outcome_of_refusal(leader, group, error),
             Ok(_) => AttemptOutcome::Failed(
-                self.outcome_unknown_failure(group, &format!("node {leader} sent a response of an unexpected type")),
+                self.outcome_unknown_failure(group, &format!("{} sent a response of an unexpected type", name())),
             ),
             Err(LinkError::NotSent(why)) => {
                 tracing::debug!(%group, %leader, why, "proposal not forwarded");
@@ -286,7 +287,7 @@ impl<E: Env> Shards<E> {
         request: Request,
         patience: Duration,
     ) -> Result<Response, LinkError> {
-        let no_link = || LinkError::NotSent(format!("node {leader} is not a peer"));
+        let no_link = || LinkError::NotSent(format!("{} is not a peer", self.name_of(leader)));
         let link = if lane == Lane::Control { self.peers().link(leader) } else { self.peers().data_link(leader) };
         let link = link.ok_or_else(no_link)?;
         tokio::select! {
@@ -296,7 +297,7 @@ impl<E: Env> Shards<E> {
                 self.wait_for_leader_change(group, leader).await;
                 sleep::<E>(OLD_LEADER_GRACE_PERIOD + self.peers().allowance()).await;
             } => {
-                Err(LinkError::Lost(format!("node {leader} lost the leadership before it answered")))
+                Err(LinkError::Lost(format!("{} lost the leadership before it answered", self.name_of(leader))))
             }
         }
     }
@@ -326,9 +327,11 @@ impl<E: Env> Shards<E> {
             Ok(ErrorCode::DiskFull) => {
                 AttemptOutcome::DiskFull(Failure::new(ErrorCode::DiskFull, error.message).after(DISK_FULL_RETRY_DELAY))
             }
-            Ok(code) => AttemptOutcome::Failed(Failure::new(code, format!("node {leader}: {}", error.message))),
+            Ok(code) => {
+                AttemptOutcome::Failed(Failure::new(code, format!("{}: {}", self.name_of(leader), error.message)))
+            }
             Err(()) => AttemptOutcome::Failed(
-                self.outcome_unknown_failure(group, &format!("node {leader}: {}", error.message)),
+                self.outcome_unknown_failure(group, &format!("{}: {}", self.name_of(leader), error.message)),
             ),
         }
     }
@@ -341,7 +344,7 @@ impl<E: Env> Shards<E> {
                 let Committed { index, reply } = *committed;
                 Response::Proposed(Proposed { index, reply: Some(reply) })
             }
-            AttemptOutcome::Retry(leader) => not_leader(leader, self.node()),
+            AttemptOutcome::Retry(leader) => not_leader(leader),
             AttemptOutcome::DiskFull(failure) | AttemptOutcome::Failed(failure) => to_peer_error_response(&failure),
         }
     }
@@ -380,8 +383,8 @@ impl<E: Env> Shards<E> {
         if let Some((own, other)) = end(self.node()).zip(running.copied().and_then(end)) {
             return describe_broken_link(own, other);
         }
-        let ids: Vec<String> = silent.iter().map(NodeId::to_string).collect();
-        format!("start node {}, or check that the firewalls pass UDP between the nodes' peer ports", ids.join(", "))
+        let names = self.names().join(silent);
+        format!("start {names}, or check that the firewalls pass UDP between the nodes' peer ports")
     }
 
     pub(crate) fn describe_quorum(&self, group: GroupId) -> String {
@@ -398,37 +401,32 @@ impl<E: Env> Shards<E> {
         if let Some(cause) = describe_older_copies(&peers, all) {
             return cause;
         }
+        let own = self.name_of(self.node());
         match (all, lost.is_empty()) {
             (0, _) => "this node does not know the group's voters yet".into(),
-            (_, true) if self.describe_full_voters(group).is_some() => {
-                format!("disks are full: {}", self.describe_full_voters(group).unwrap_or_default())
-            }
-            (_, true) => {
-                format!(
-                    "all {all} voters are reachable from node {}, and an election is under way to choose a new \
-                         leader",
-                    self.node()
-                )
-            }
+            (_, true) => match self.describe_full_voters(replica) {
+                Some(found) => format!("disks are full: {found}"),
+                None => format!(
+                    "all {all} voters are reachable from {own}, and an election is under way to choose a new leader"
+                ),
+            },
             (_, false) if up >= needed => format!(
-                "{up} of {all} voters are reachable from node {}, which is enough to elect a leader; {}",
-                self.node(),
+                "{up} of {all} voters are reachable from {own}, which is enough to elect a leader; {}",
                 self.remedy_for_silent_nodes(&lost)
             ),
             (_, false) => format!(
-                "{up} of {all} voters are reachable from node {}, {needed} are needed to elect a leader; {}",
-                self.node(),
+                "{up} of {all} voters are reachable from {own}, {needed} are needed to elect a leader; {}",
                 self.remedy_for_silent_nodes(&lost)
             ),
         }
     }
 }
 
-/// Builds the `NotLeader` response that `node` sends to a peer, with the current leader if it is known.
-pub(crate) fn not_leader(leader: Option<NodeId>, node: NodeId) -> Response {
+/// Builds the `NotLeader` response for a peer, with the current leader if it is known.
+pub(crate) fn not_leader(leader: Option<NodeId>) -> Response {
     Response::Error(NodeError {
         code: ErrorCode::NotLeader.as_str().into(),
-        message: format!("node {node} does not lead the group"),
+        message: "it does not lead the group".into(),
         leader: leader.map_or(0, |leader| leader.0),
     })
 }

@@ -17,8 +17,8 @@ use unibus_raft_store::membership::{GroupMembership, MembershipError, Membership
 
 use super::Shards;
 use super::propose::{not_leader, to_peer_error_response};
-use crate::cluster::members::Members;
-use crate::cluster::members::decide::{Decision, Wanted, join, next};
+use crate::cluster::members::decide::{Decision, Wanted, next};
+use crate::cluster::members::{Members, NodeNames};
 use crate::failure::Failure;
 
 /// Pause between two rounds of the reconciler while a membership change is in progress.
@@ -79,8 +79,9 @@ async fn reconcile_once<E: Env>(members: &Members<E>, shards: &Shards<E>) -> Vec
         match shards.propose_and_see(GroupId::META, gone).await {
             Ok(_) => tracing::info!(%node, "the node has been removed from all groups"),
             Err(failure) => moving.push(format!(
-                "meta: node {node} has left all Raft groups, but the cluster could not record its removal \
-                         yet, and will retry automatically: {failure}"
+                "meta: {} has left all Raft groups, but the cluster could not record its removal yet, and will retry \
+                 automatically: {failure}",
+                shards.name_of(node)
             )),
         }
     }
@@ -110,7 +111,7 @@ async fn reconcile_group<E: Env>(
         Decision::Settled => Ok(membership.members.into_keys().collect()),
         Decision::Wait(why) => Err(format!("group {group}: {why}")),
         Decision::Step(step) => {
-            let told = describe_membership_step(&step);
+            let told = describe_membership_step(&step, &shards.names());
             match shards.change_membership(group, leader, &membership, step).await {
                 Ok(()) => tracing::info!(%group, told, "membership changed"),
                 Err(why) => return Err(format!("group {group}: {told}: {why}")),
@@ -120,16 +121,16 @@ async fn reconcile_group<E: Env>(
     }
 }
 
-fn describe_membership_step(step: &MembershipStep) -> String {
+fn describe_membership_step(step: &MembershipStep, names: &NodeNames) -> String {
     match step {
-        MembershipStep::AddLearner(node, _) => format!("adding node {node} as a learner"),
-        MembershipStep::ChangeVoters { add, remove } if remove.is_empty() => format!("node {} votes", join(add)),
-        MembershipStep::ChangeVoters { add, remove } if add.is_empty() => format!("node {} leaves", join(remove)),
+        MembershipStep::AddLearner(node, _) => format!("adding {} as a learner", names.of(*node)),
+        MembershipStep::ChangeVoters { add, remove } if remove.is_empty() => format!("{} votes", names.join(add)),
+        MembershipStep::ChangeVoters { add, remove } if add.is_empty() => format!("{} leaves", names.join(remove)),
         MembershipStep::ChangeVoters { add, remove } => {
-            format!("replacing voters: adding node {}, removing node {}", join(add), join(remove))
+            format!("replacing voters: adding {}, removing {}", names.join(add), names.join(remove))
         }
         MembershipStep::FinishJoint => "finishing an interrupted membership change".into(),
-        MembershipStep::RemoveLearner(node) => format!("node {node} leaves"),
+        MembershipStep::RemoveLearner(node) => format!("{} leaves", names.of(*node)),
     }
 }
 
@@ -163,7 +164,7 @@ impl<E: Env> Shards<E> {
         };
         match answer {
             Response::MembershipReport(report) => GroupMembership::decode(&report).map_err(|error| error.to_string()),
-            other => Err(describe_unexpected_response(leader, other)),
+            other => Err(describe_unexpected_response(&self.name_of(leader), other)),
         }
     }
 
@@ -186,7 +187,7 @@ impl<E: Env> Shards<E> {
         };
         match answer {
             Response::MembershipChanged(_) => Ok(()),
-            other => Err(describe_unexpected_response(leader, other)),
+            other => Err(describe_unexpected_response(&self.name_of(leader), other)),
         }
     }
 
@@ -194,7 +195,7 @@ impl<E: Env> Shards<E> {
     pub(crate) fn serve_membership_query(&self, group: GroupId) -> Response {
         match self.group(group) {
             Ok(replica) if replica.is_leader() => Response::MembershipReport(replica.membership().encode()),
-            Ok(replica) => not_leader(replica.leader(), self.node()),
+            Ok(replica) => not_leader(replica.leader()),
             Err(failure) => to_peer_error_response(&failure),
         }
     }
@@ -212,7 +213,7 @@ impl<E: Env> Shards<E> {
         let unknown = |why: String| to_peer_error_response(&Failure::new(ErrorCode::OutcomeUnknown, why));
         match timeout::<E, _>(MEMBERSHIP_CHANGE_TIMEOUT, replica.change_membership(expected, step)).await {
             Some(Ok(())) => Response::MembershipChanged(MembershipChanged {}),
-            Some(Err(MembershipError::NotLeader { leader })) => not_leader(leader, self.node()),
+            Some(Err(MembershipError::NotLeader { leader })) => not_leader(leader),
             Some(Err(error @ MembershipError::Changed(_))) => {
                 to_peer_error_response(&Failure::new(ErrorCode::SequenceMismatch, error.to_string()))
             }
@@ -222,9 +223,9 @@ impl<E: Env> Shards<E> {
     }
 }
 
-fn describe_unexpected_response(node: NodeId, answer: Response) -> String {
+fn describe_unexpected_response(node: &str, answer: Response) -> String {
     match answer {
-        Response::Error(error) => format!("node {node}: {}", error.message),
-        _ => format!("node {node} sent a response of an unexpected type"),
+        Response::Error(error) => format!("{node}: {}", error.message),
+        _ => format!("{node} sent a response of an unexpected type"),
     }
 }

@@ -51,7 +51,7 @@ impl<E: Env> Shards<E> {
         let stale = || {
             let mut slots = self.inner.slots.iter();
             let why = slots.find_map(|slot| slot.staleness.reason().filter(|_| needs(slot.group.id())))?;
-            Some(format!("node {} is not up to date ({why}); use another node", self.node()))
+            Some(format!("{} is not up to date ({why}); use another node", self.name_of(self.node())))
         };
         self.starved()
             .or_else(stale)

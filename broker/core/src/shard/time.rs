@@ -166,18 +166,18 @@ impl<E: Env> Shards<E> {
 
     fn unheard_clocks_failure(&self, group: GroupId) -> Failure {
         let message = format!(
-            "group {group}: node {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
+            "group {group}: {} has not heard the clocks of a majority: {}; nothing was written; try again in a \
              moment, or at another node",
-            self.node(),
+            self.name_of(self.node()),
             self.describe_quorum(group)
         );
         Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY)
     }
 
     fn unknown_time_failure(&self, group: GroupId) -> Failure {
-        let node = self.node();
+        let node = self.name_of(self.node());
         let message = format!(
-            "group {group}: its leader, node {node}, has just started and cannot timestamp new entries until it has \
+            "group {group}: its leader, {node}, has just started and cannot timestamp new entries until it has \
              compared its clock with the other nodes' clocks; nothing was written; try again in a moment"
         );
         Failure::new(ErrorCode::NoLeader, message).after(UNKNOWN_CLOCKS_RETRY_DELAY)

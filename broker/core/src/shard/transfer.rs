@@ -45,8 +45,7 @@ impl<E: Env> Shards<E> {
             return Ok(());
         }
         self.check_may_lead(group, to)?;
-        let refused =
-            |why: String| Failure::new(ErrorCode::NoLeader, format!("transfer of group {group} to node {to}: {why}"));
+        let refused = |why: String| self.transfer_failure(ErrorCode::NoLeader, group, to, &why);
         replica.transfer_leader(to).await.map_err(refused)?;
         self.wait_for_leader(replica, to).await.map_err(refused)
     }
@@ -72,9 +71,11 @@ impl<E: Env> Shards<E> {
         loop {
             match replica.leader() {
                 Some(leader) if leader == new_leader => return Ok(()),
-                Some(leader) if leader != self.node() => return Err(format!("node {leader} was elected instead")),
+                Some(leader) if leader != self.node() => {
+                    return Err(format!("{} was elected instead", self.name_of(leader)));
+                }
                 Some(leader) if now::<E>() >= deadline => {
-                    return Err(format!("node {leader} still leads after {PROPOSE_PATIENCE:?}"));
+                    return Err(format!("{} still leads after {PROPOSE_PATIENCE:?}", self.name_of(leader)));
                 }
                 None if now::<E>() >= deadline => return Err(format!("no node leads after {PROPOSE_PATIENCE:?}")),
                 _ => sleep::<E>(LEADER_POLL_INTERVAL).await,
@@ -93,35 +94,36 @@ impl<E: Env> Shards<E> {
 
     /// Checks whether `to` can be the next leader of a group that this node leads.
     pub(super) fn check_may_lead(&self, group: GroupId, to: NodeId) -> Result<(), Failure> {
-        let refuse =
-            |code, why: String| Err(Failure::new(code, format!("transfer of group {group} to node {to}: {why}")));
+        let refuse = |code, why: String| Err(self.transfer_failure(code, group, to, &why));
         let status = self.group(group)?.status();
         if status.leader != Some(self.node()) {
-            return Err(not_leader_failure(group, to, status.leader));
+            return Err(self.not_leader_failure(group, to, status.leader));
         }
         if to == self.node() || !status.voters.contains(&to) {
-            let voters: Vec<_> = status.voters.iter().map(NodeId::to_string).collect();
-            return refuse(
-                ErrorCode::Invalid,
-                format!("it is not a voter of the group, expected one of {}", voters.join(", ")),
-            );
+            let voters = self.names().join(&status.voters);
+            return refuse(ErrorCode::Invalid, format!("it is not a voter of the group, expected one of {voters}"));
         }
         if !self.peers().is_reachable(to) {
             return refuse(ErrorCode::Unreachable, "nothing was heard from it for 2 s".into());
         }
         Ok(())
     }
-}
 
-/// Builds the failure for a transfer request to a node that does not lead the group. Its detail `leader` names the node
-/// to ask instead.
-fn not_leader_failure(group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
-    let refused =
-        |why: String| Failure::new(ErrorCode::NotLeader, format!("transfer of group {group} to node {to}: {why}"));
-    match leader {
-        Some(leader) => {
-            refused(format!("node {leader} leads the group; send the request to that node")).fact("leader", leader)
+    /// Builds the failure for a transfer request to a node that does not lead the group. Its detail `leader` has the
+    /// id of the node to ask instead.
+    fn not_leader_failure(&self, group: GroupId, to: NodeId, leader: Option<NodeId>) -> Failure {
+        let refused = |why: &str| self.transfer_failure(ErrorCode::NotLeader, group, to, why);
+        match leader {
+            Some(leader) => {
+                let why = format!("{} leads the group; send the request to that node", self.name_of(leader));
+                refused(&why).fact("leader", leader)
+            }
+            None => refused("no node leads the group; try again after the election").after(NO_LEADER_RETRY_DELAY),
         }
-        None => refused("no node leads the group; try again after the election".into()).after(NO_LEADER_RETRY_DELAY),
+    }
+
+    /// Builds the failure of a transfer of `group` to the node `to`.
+    pub(crate) fn transfer_failure(&self, code: ErrorCode, group: GroupId, to: NodeId, why: &str) -> Failure {
+        Failure::new(code, format!("transfer of group {group} to {}: {why}", self.name_of(to)))
     }
 }

@@ -12,7 +12,7 @@ use unibus_proto::row::NodeRow;
 use unibus_proto::v1::NodeState;
 use unibus_raft_store::membership::{GroupMembership, MembershipStep};
 
-use super::{directory_of, id_of, state};
+use super::{NodeNames, directory_of, id_of, state};
 
 /// Maximum number of entries by which a learner may lag when it becomes a voter. Replicating them takes milliseconds.
 const PROMOTION_LAG_MAX: u64 = 256;
@@ -34,13 +34,14 @@ pub enum Decision {
 pub struct Wanted {
     members: BTreeMap<NodeId, DirectoryId>,
     leaving: BTreeMap<NodeId, Option<NodeId>>,
+    names: NodeNames,
 }
 
 impl Wanted {
     /// Builds the target membership from the rows of the registry of nodes.
     pub fn new(rows: &[NodeRow]) -> Self {
         let by_id: BTreeMap<NodeId, &NodeRow> = rows.iter().map(|row| (id_of(row), row)).collect();
-        let mut wanted = Self::default();
+        let mut wanted = Self { names: NodeNames::new(rows, &[]), ..Self::default() };
         for (&id, row) in &by_id {
             match (state(row), directory_of(row)) {
                 (NodeState::Voter | NodeState::Draining, Some(directory)) => {
@@ -114,7 +115,8 @@ fn decide_promotion(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<N
         let matched = group.matched.get(&node).copied().unwrap_or(0);
         if matched + PROMOTION_LAG_MAX < group.last_index || !alive.contains(&node) {
             let away = if alive.contains(&node) { "" } else { ", and it is not reachable" };
-            let text = format!("node {node} has only reached entry {matched} of {}{away}", group.last_index);
+            let name = wanted.names.of(node);
+            let text = format!("{name} has only reached entry {matched} of {}{away}", group.last_index);
             waits.get_or_insert(Decision::Wait(text));
             continue;
         }
@@ -122,7 +124,7 @@ fn decide_promotion(wanted: &Wanted, group: &GroupMembership, alive: &BTreeSet<N
             (*by == Some(node) && voters.contains(&leaves)).then_some(leaves)
         };
         let remove: BTreeSet<NodeId> = wanted.leaving.iter().filter_map(replaces).collect();
-        return Some(decide_voter_change(&voters, [node].into(), remove, alive));
+        return Some(decide_voter_change(&wanted.names, &voters, [node].into(), remove, alive));
     }
     waits
 }
@@ -143,19 +145,20 @@ fn decide_removal(
         let successor = wanted.leaving.get(node).copied().flatten();
         if let Some(successor) = successor.filter(|successor| !voters.contains(successor)) {
             waits.get_or_insert(Decision::Wait(format!(
-                "the removal of node {node} is waiting until its replacement, node {successor}, has caught up and \
-                 become a voter"
+                "the removal of {} is waiting until its replacement, {}, has caught up and become a voter",
+                wanted.names.of(*node),
+                wanted.names.of(successor)
             )));
             continue;
         }
         if *node == leader && alive.len() > 1 {
             waits.get_or_insert(Decision::Wait(format!(
-                "node {node} still leads the group, and will be removed once it has handed the leadership to another \
-                 node"
+                "{} still leads the group, and will be removed once it has handed the leadership to another node",
+                wanted.names.of(*node)
             )));
             continue;
         }
-        return Some(decide_voter_change(&voters, BTreeSet::new(), [*node].into(), alive));
+        return Some(decide_voter_change(&wanted.names, &voters, BTreeSet::new(), [*node].into(), alive));
     }
     waits
 }
@@ -163,6 +166,7 @@ fn decide_removal(
 /// Returns the step that changes the voters if both the old and the new voters have a live majority, and otherwise the
 /// reason to wait.
 fn decide_voter_change(
+    names: &NodeNames,
     voters: &BTreeSet<NodeId>,
     add: BTreeSet<NodeId>,
     remove: BTreeSet<NodeId>,
@@ -175,7 +179,7 @@ fn decide_voter_change(
             let text = format!(
                 "only {live} of the voters {} are reachable, but {} are needed to change the group's members; start \
                  the nodes that are down",
-                join(set),
+                names.join(set),
                 set.len() / 2 + 1
             );
             return Decision::Wait(text);
@@ -187,11 +191,6 @@ fn decide_voter_change(
 /// Returns true if enough of the voters are alive to commit.
 pub fn has_live_majority(voters: &BTreeSet<NodeId>, alive: &BTreeSet<NodeId>) -> bool {
     2 * voters.intersection(alive).count() > voters.len()
-}
-
-/// Formats node ids as a list for a message to the operator.
-pub fn join(nodes: &BTreeSet<NodeId>) -> String {
-    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

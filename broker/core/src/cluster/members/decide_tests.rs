@@ -9,12 +9,17 @@ fn directory(node: u64) -> DirectoryId {
 }
 
 fn row(node: u64, state: NodeState, replaced_by: u64) -> NodeRow {
-    let node = PlannedNode { node_id: node, directory_id: directory(node).to_bytes(), ..PlannedNode::default() };
+    let name = format!("n{node}");
+    let node = PlannedNode { node_id: node, name, directory_id: directory(node).to_bytes(), ..PlannedNode::default() };
     NodeRow { node: Some(node), state: state.into(), replaced_by, ..NodeRow::default() }
 }
 
 fn ids<const N: usize>(ids: [u64; N]) -> BTreeSet<NodeId> {
     ids.into_iter().map(NodeId).collect()
+}
+
+fn join(nodes: &BTreeSet<NodeId>) -> String {
+    nodes.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
 fn group<const N: usize>(voters: [u64; N]) -> GroupMembership {
@@ -81,14 +86,14 @@ const VOTER: NodeState = NodeState::Voter;
 fn a_new_node_learns_then_votes() {
     let rows = [1, 2, 3, 4].map(|id| row(id, VOTER, 0));
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 3, 4]));
-    assert_eq!(told, ["learner 4", "node 4 has only reached entry 0 of 1000", "+[4] -[]"]);
+    assert_eq!(told, ["learner 4", "n4 has only reached entry 0 of 1000", "+[4] -[]"]);
 }
 
 #[test]
 fn a_dead_node_leaves_when_its_replacement_votes() {
     let rows = [row(1, VOTER, 0), row(2, VOTER, 0), row(3, NodeState::Removing, 4), row(4, VOTER, 0)];
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 4]));
-    assert_eq!(told, ["learner 4", "node 4 has only reached entry 0 of 1000", "+[4] -[3]"]);
+    assert_eq!(told, ["learner 4", "n4 has only reached entry 0 of 1000", "+[4] -[3]"]);
 }
 
 #[test]
@@ -125,7 +130,7 @@ fn no_change_leaves_a_group_without_a_live_majority() {
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2]));
     assert_eq!(
         told,
-        ["only 1 of the voters 1, 3 are reachable, but 2 are needed to change the group's members; start the \
+        ["only 1 of the voters n1, n3 are reachable, but 2 are needed to change the group's members; start the \
           nodes that are down"]
     );
     let rows = [row(1, VOTER, 0), row(2, VOTER, 0), row(3, NodeState::Removing, 0)];
@@ -138,7 +143,7 @@ fn who_leads_hands_over_before_it_leaves() {
     let told = story(&rows, group([1, 2, 3]), 1, &ids([1, 2, 3]));
     assert_eq!(
         told,
-        ["node 1 still leads the group, and will be removed once it has handed the leadership to another node"]
+        ["n1 still leads the group, and will be removed once it has handed the leadership to another node"]
     );
     assert_eq!(story(&rows, group([1, 2, 3]), 2, &ids([1, 2, 3])), ["+[] -[1]"]);
 }

@@ -13,6 +13,7 @@
 
 pub mod decide;
 pub mod join;
+mod names;
 pub mod watch;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use unibus_raft_store::obstacle::REMOVED;
 use unibus_raft_store::{Group, Identity, Store};
 
 use join::JoinRequests;
+pub(crate) use names::NodeNames;
 
 /// This node's view of the cluster's membership: the registry of nodes, and the nodes that ask to join.
 pub struct Members<E: Env> {

@@ -50,7 +50,7 @@ pub async fn run<E: Env, F: Future<Output = ()>>(
 fn update_peers<E: Env>(env: &E, members: &Members<E>, peers: &Peers<E>) {
     let mut present = members.present();
     present.remove(&members.identity.node);
-    peers.set(present.keys().copied());
+    peers.set(present.values());
     members.store.set_peers(present.keys().copied().collect());
 
     let rows = members.registry().nodes;

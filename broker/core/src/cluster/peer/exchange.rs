@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use unibus_proto::id::NodeId;
+use unibus_proto::log::PlannedNode;
 use unibus_proto::peer::{Exchange, node_request::Request, node_response::Response};
 use unibus_proto::v1::{LinkStatus, NodeStatus};
 use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, Lane, Net, now, pause, spawn};
@@ -110,7 +111,7 @@ impl Reading {
 
 impl<E: Env> Peers<E> {
     /// Opens the links to all nodes but this one.
-    pub fn connect(env: &E, identity: Identity, nodes: impl IntoIterator<Item = NodeId>) -> Self {
+    pub fn connect(env: &E, identity: Identity, nodes: &[PlannedNode]) -> Self {
         let inner = PeersInner { env: env.clone(), identity, peers: RwLock::default(), callbacks: OnceLock::new() };
         let peers = Self { inner: Arc::new(inner) };
         peers.set(nodes);
@@ -119,26 +120,27 @@ impl<E: Env> Peers<E> {
 
     /// Sets the nodes with which this node communicates: opens links to new ones, and closes the links to those not in
     /// `nodes`.
-    pub fn set(&self, nodes: impl IntoIterator<Item = NodeId>) {
-        let nodes: BTreeSet<NodeId> = nodes.into_iter().filter(|&node| node != self.inner.identity.node).collect();
+    pub fn set<'a>(&self, nodes: impl IntoIterator<Item = &'a PlannedNode>) {
+        let mut nodes: BTreeMap<NodeId, &str> = nodes.into_iter().map(|it| (NodeId(it.node_id), &*it.name)).collect();
+        nodes.remove(&self.inner.identity.node);
         let mut peers = self.inner.peers.write();
         peers.retain(|node, peer| {
-            let stays = nodes.contains(node);
+            let stays = nodes.contains_key(node);
             if !stays {
                 peer.link.close();
                 peer.data_link.close();
             }
             stays
         });
-        for node in nodes {
-            peers.entry(node).or_insert_with(|| self.open_peer_links(node));
+        for (node, name) in nodes {
+            peers.entry(node).or_insert_with(|| self.open_peer_links(node, name));
         }
     }
 
-    fn open_peer_links(&self, node: NodeId) -> Arc<Peer<E>> {
-        let (link, run) = Link::new(self.inner.env.clone(), self.inner.identity, node);
+    fn open_peer_links(&self, node: NodeId, name: &str) -> Arc<Peer<E>> {
+        let (link, run) = Link::new(self.inner.env.clone(), self.inner.identity, node, name);
         spawn::<E>(run);
-        let (data_link, run) = Link::on_lane(self.inner.env.clone(), self.inner.identity, node, Lane::Log);
+        let (data_link, run) = Link::on_lane(self.inner.env.clone(), self.inner.identity, node, name, Lane::Log);
         spawn::<E>(run);
         let heard = PeerObservations {
             last_heard_at: None,
@@ -341,15 +343,15 @@ impl<E: Env> Peers<E> {
         self.peer(node).is_some_and(|peer| peer.lock_observations().was_heard_within(age))
     }
 
-    /// Returns the reason why a peer's disk is too full to accept new messages as a leader, from its last status;
-    /// `None` if it has space.
+    /// Returns the reason why a peer's disk is too full for new messages, from its last status; `None` if it has
+    /// space.
     pub fn disk_full(&self, node: NodeId) -> Option<String> {
         let peer = self.peer(node)?;
         let heard = peer.lock_observations();
         heard.status.as_ref().map(|status| status.disk_full.clone()).filter(|why| !why.is_empty())
     }
 
-    /// Returns the peers whose last status says that their disks are too full to store Raft log entries.
+    /// Returns the peers whose last status says that their disks are below the reserve.
     pub fn refusing_entries(&self) -> BTreeSet<NodeId> {
         let peers = self.inner.peers.read();
         let refuses =

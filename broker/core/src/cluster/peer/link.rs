@@ -48,6 +48,8 @@ pub enum LinkError {
 /// The client side of the link to one peer.
 pub struct Link {
     peer: NodeId,
+    /// The peer's name, for errors.
+    name: String,
     state: Mutex<LinkState>,
     outgoing: mpsc::Sender<(u64, Frame)>,
     reset: mpsc::Sender<()>,
@@ -98,8 +100,9 @@ impl Link {
         env: E,
         identity: Identity,
         peer: NodeId,
-    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
-        Self::on_lane(env, identity, peer, Lane::Control)
+        name: &str,
+    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static + use<E>) {
+        Self::on_lane(env, identity, peer, name, Lane::Control)
     }
 
     /// Like [`new`](Self::new), but the link's stream has the network priority that `lane` selects.
@@ -107,8 +110,9 @@ impl Link {
         env: E,
         identity: Identity,
         peer: NodeId,
+        name: &str,
         lane: Lane,
-    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static) {
+    ) -> (Arc<Self>, impl Future<Output = ()> + Send + 'static + use<E>) {
         let measured = env.clone();
         let allowance = Box::new(move || allowance(round_trip(&measured, peer)));
         let (outgoing, frames) = mpsc::channel(REQUESTS_IN_FLIGHT_MAX);
@@ -116,6 +120,7 @@ impl Link {
         let state = LinkState { down_reason: Some(Obstacle::other("not connected yet")), ..LinkState::default() };
         let link = Arc::new(Self {
             peer,
+            name: name.into(),
             state: Mutex::new(state),
             outgoing,
             reset,
@@ -141,7 +146,7 @@ impl Link {
         let is_status = matches!(request, Request::Exchange(_));
         let bytes = NodeRequest { id, request: Some(request) }.encode_to_vec().into();
         if self.outgoing.try_send((id, Frame { bytes, is_status })).is_err() {
-            return Err(LinkError::NotSent(format!("the queue to node {} is full", self.peer)));
+            return Err(LinkError::NotSent(format!("the queue to {} is full", self.name)));
         }
         match timeout::<E, _>(patience, answered).await {
             Some(Ok(answer)) => answer,
@@ -182,9 +187,9 @@ impl Link {
         }
         if state.pending_requests.len() >= REQUESTS_IN_FLIGHT_MAX {
             return Err(LinkError::NotSent(format!(
-                "the request was not sent: {REQUESTS_IN_FLIGHT_MAX} requests to node {} are already in flight, which \
+                "the request was not sent: {REQUESTS_IN_FLIGHT_MAX} requests to {} are already in flight, which \
                  is the limit",
-                self.peer
+                self.name
             )));
         }
         state.last_id += 1;
@@ -194,7 +199,7 @@ impl Link {
     }
 
     fn timeout_error(&self, id: u64, patience: Duration) -> LinkError {
-        let why = format!("node {} did not answer within {:.1} s", self.peer, patience.as_secs_f64());
+        let why = format!("{} did not answer within {:.1} s", self.name, patience.as_secs_f64());
         match self.state().pending_requests.remove(&id) {
             Some(PendingRequest { sent: false, .. }) => LinkError::NotSent(why),
             _ => LinkError::Lost(why),
@@ -275,7 +280,7 @@ impl Link {
         if state.down_reason.is_none() {
             tracing::info!(peer = %self.peer, why, "link to peer is down");
         }
-        state.down_reason = Some(Obstacle::new(obstacle.cause, format!("node {}: {why}", self.peer)));
+        state.down_reason = Some(Obstacle::new(obstacle.cause, format!("{}: {why}", self.name)));
         for (_, waiting) in std::mem::take(&mut state.pending_requests) {
             let error = if waiting.sent { LinkError::Lost(why.into()) } else { LinkError::NotSent(why.into()) };
             drop(waiting.answer.send(Err(error)));

@@ -232,10 +232,10 @@ async fn renew_while_used<E: Env>(
 
 /// Builds the failure for an operation that is refused because this node does not hold the lease of `group`.
 pub fn refusal<E: Env>(shards: &Shards<E>, group: GroupId) -> Failure {
-    let node = shards.node();
+    let node = shards.name_of(shards.node());
     let cause = shards.describe_quorum(group);
     let message = format!(
-        "ephemeral rooms: node {node} has not heard from the leader of group {group} for {LEASE:?} ({cause}), so its \
+        "ephemeral rooms: {node} has not heard from the leader of group {group} for {LEASE:?} ({cause}), so its \
          copy of the access rights may be outdated, and it cannot tell who may read and publish; nothing was sent; \
          use another node"
     );

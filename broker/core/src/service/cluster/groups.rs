@@ -11,7 +11,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now};
 
-use crate::service::{Caller, Failure, Outcome, Service};
+use crate::service::{Caller, Outcome, Service};
 
 /// Time for which a group's leadership stays on the node to which an admin has moved it. It then returns to the
 /// preferred leader.
@@ -67,9 +67,8 @@ impl<E: Env> Service<E> {
         self.shards().barrier(group).await?;
         let leader = self.shards().group(group)?.leader().map_or(0, |leader| leader.0);
         if leader != to.0 {
-            let message =
-                format!("transfer of group {group} to node {to}: the leadership has moved on meanwhile; try again");
-            return Err(Failure::new(ErrorCode::Overloaded, message));
+            let why = "the leadership has moved on meanwhile; try again";
+            return Err(self.shards().transfer_failure(ErrorCode::Overloaded, group, to, why));
         }
         tracing::info!(actor = caller.actor(), %group, %to, "leadership moved on request");
         Ok(TransferLeaderResponse { leader, took_us: begun.elapsed().as_micros() as u64 })

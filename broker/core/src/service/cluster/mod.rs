@@ -152,7 +152,7 @@ impl<E: Env> Service<E> {
     pub async fn config(&self, caller: &Caller) -> Outcome<GetConfigResponse> {
         self.admin_permit(caller, "get config").await?;
         let values = self.inner.config.get().cloned().unwrap_or_default();
-        Ok(GetConfigResponse { node_id: self.node().0, name: self.name_of(self.node()), values })
+        Ok(GetConfigResponse { node_id: self.node().0, name: self.shards().name_of(self.node()), values })
     }
 
     /// Builds a snapshot of each group on this node.
@@ -248,12 +248,6 @@ impl<E: Env> Service<E> {
             true => replica.leads_majority(SILENCE_MAX + self.shards().peers().allowance()),
             false => self.shards().peers().is_reachable(leader),
         })
-    }
-
-    /// The name of a node, or "node ID" if it has none.
-    pub(super) fn name_of(&self, node: NodeId) -> String {
-        let known = self.nodes().remove(&node).map(|node| node.name).filter(|name| !name.is_empty());
-        known.unwrap_or_else(|| format!("node {node}"))
     }
 
     /// Returns the cluster's nodes by id: the registered ones, or the planned ones while the cluster is still forming.

@@ -44,7 +44,7 @@ impl<E: Env> Service<E> {
             node_id: self.node().0,
             sign_key,
             actor: LOCAL_ACTOR.into(),
-            origin: format!("files of node {}", self.node()),
+            origin: format!("files of {}", self.shards().name_of(self.node())),
         };
         self.shards().propose_and_see(GroupId::META, Command::NodeRekey(rekey)).await?;
         Ok(())

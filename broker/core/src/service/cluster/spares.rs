@@ -49,7 +49,7 @@ impl<E: Env> Service<E> {
                 handle: admin.handle.clone(),
                 user_key: Bytes::copy_from_slice(&admin.user_key),
                 nodes: spares.to_vec(),
-                origin: format!("bundle of {}", self.name_of(self.node())),
+                origin: format!("bundle of {}", self.shards().name_of(self.node())),
             };
             self.shards().propose_and_see(GroupId::META, Command::ClusterFound(found)).await.map_err(failed)?;
             if self.is_first_admin_pending(&principal) {

@@ -75,7 +75,7 @@ impl<E: Env> Service<E> {
                 }
             }
         };
-        ReplicaContent { node_id: node.0, name: self.name_of(node), ..content }
+        ReplicaContent { node_id: node.0, name: self.shards().name_of(node), ..content }
     }
 
     pub(in crate::service) async fn serve_inspect(&self, Inspect { group, index }: Inspect) -> Response {

@@ -90,7 +90,7 @@ impl<E: Env> Service<E> {
         Err(Failure::forbidden(format!(
             "{step}: found no signature of a client authority that {} trusts; pass the plan from which the nodes run to \
              `unibusctl trust open --plan`",
-            self.name_of(self.node())
+            self.shards().name_of(self.node())
         )))
     }
 

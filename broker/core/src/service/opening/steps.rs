@@ -34,7 +34,7 @@ impl<E: Env> Service<E> {
 
         let origin = match is_local {
             true => self.origin_of(&Caller::Local),
-            false => format!("client authority through {}", self.name_of(self.node())),
+            false => format!("client authority through {}", self.shards().name_of(self.node())),
         };
         match step {
             Step::Access(AppendAccessRequest { from_height, records, .. }) => {

@@ -185,7 +185,7 @@ impl<E: Env> Service<E> {
         loop {
             let left = until.saturating_duration_since(now::<E>());
             if left.is_zero() {
-                let name = self.name_of(node);
+                let name = self.shards().name_of(node);
                 return Some(format!(
                     "{name} has not confirmed the change of access rights within {LEASE:?}, because that node is down \
                      or cannot be reached. The change is recorded, and you do not need to repeat the command: the \

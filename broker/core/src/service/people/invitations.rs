@@ -282,7 +282,8 @@ impl<E: Env> Service<E> {
         {
             return Ok(AcceptInvitationResponse { retry_after: Some(head) });
         }
-        let accept = InvitationAccept { acceptance: request.acceptance, origin: self.name_of(self.node()), record };
+        let accept =
+            InvitationAccept { acceptance: request.acceptance, origin: self.shards().name_of(self.node()), record };
         match self.shards().propose_and_see(GroupId::META, Command::InvitationAccept(accept)).await {
             Ok(_) => Ok(AcceptInvitationResponse::default()),
             Err(failure) if failure.code == ErrorCode::SequenceMismatch => {

@@ -82,7 +82,7 @@ impl<E: Env> Service<E> {
 
     async fn forward_sign_in(&self, giver: NodeId, request: SignInRequest) -> Outcome<SignInResponse> {
         self.check_running()?;
-        let name = self.name_of(giver);
+        let name = self.shards().name_of(giver);
         let _permit = self.inner.forwarded_sign_in_permits.try_acquire().map_err(|_| {
             let message = format!(
                 "sign-in: this node must forward the sign-in to {name}, which issued the challenge, but \
@@ -128,9 +128,9 @@ impl<E: Env> Service<E> {
         let claims: TokenClaims = signed.decode_unverified()?;
         if !self.lock_challenges().take(now::<E>(), &claims.nonce) {
             return Err(Failure::unauthenticated(format!(
-                "sign-in: the nonce is unknown, used or expired at node {}; each sign-in needs a fresh nonce, so ask \
+                "sign-in: the nonce is unknown, used or expired at {}; each sign-in needs a fresh nonce, so ask \
                  for a new challenge and sign in with the nonce that it contains",
-                self.node()
+                self.shards().name_of(self.node())
             )));
         }
         let (user, device) = self.validate_token_claims(&claims)?;

@@ -107,8 +107,8 @@ impl<E: Env> Service<E> {
         for (node, wiped) in nodes.into_iter().zip(wiped) {
             match wiped {
                 _ if wiped.unwrap_or(0) >= number => {}
-                Some(_) => response.busy.push(self.name_of(node)),
-                None => response.unreachable.push(self.name_of(node)),
+                Some(_) => response.busy.push(self.shards().name_of(node)),
+                None => response.unreachable.push(self.shards().name_of(node)),
             }
         }
         Ok(response)

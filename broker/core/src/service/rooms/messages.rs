@@ -266,9 +266,9 @@ impl<E: Env> Service<E> {
             }
             Err(TimelineError::NotFound) => Err(RoomLookup::Id(room).not_found()),
             Err(TimelineError::Corrupt(why)) => {
-                let node = self.node();
+                let node = self.shards().name_of(self.node());
                 let message = format!(
-                    "read room {room} from sequence {from}: node {node} found damage: {why}; read from another node"
+                    "read room {room} from sequence {from}: {node} found damage: {why}; read from another node"
                 );
                 Err(Failure::new(ErrorCode::Corrupt, message))
             }
