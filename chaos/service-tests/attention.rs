@@ -72,6 +72,26 @@ fn a_departure_is_listed_at_once_to_those_who_may_know_also_without_a_quorum() {
 }
 
 #[test]
+fn a_cluster_that_can_lose_no_node_is_listed_unless_it_was_planned_with_one() {
+    simulate(async {
+        assert_eq!(listed(&start(1).await.service(1), &Caller::Local).await, "no-root");
+
+        let cluster = start(3).await;
+        let service = cluster.service(1);
+        assert_eq!(listed(&service, &Caller::Local).await, "no-root");
+        for (node, left) in [("n3", 2), ("n2", 1)] {
+            let request = RemoveNodeRequest { request_id: unique(16), node: node.into(), ..Default::default() };
+            service.remove_node(&Caller::Local, request).await.unwrap();
+            eventually("the node has left", || service.status().nodes.len() == left).await;
+
+            let items = service.list_attention(&Caller::Local).await.items;
+            assert_eq!(items[0].kind, "no-redundancy");
+            assert!(items[0].problem.contains(&format!("only {left} node")), "{items:?}");
+        }
+    });
+}
+
+#[test]
 fn workers_of_all_nodes_count_while_they_are_connected_and_entitled() {
     simulate(async {
         let cluster = start(3).await;

@@ -24,8 +24,8 @@ const (
 // A condition that needs attention. Its texts are for people, and are not signed.
 type AttentionItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed", "quota", "no-admin",
-	// "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
+	// "no-redundancy", "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed",
+	// "quota", "no-admin", "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// The name of the node, room or user; empty if the item is about the cluster.
 	Object string `protobuf:"bytes,2,opt,name=object,proto3" json:"object,omitempty"`

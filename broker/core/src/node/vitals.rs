@@ -26,9 +26,18 @@ use crate::cluster::members::Members;
 use crate::service::{Failure, Service, Vitals};
 use crate::shard::{Shards, name_groups};
 
+/// The beginning of the reason why a node with a full disk is not ready. Such a node still votes and replicates.
+pub const FULL_DISK_REASON: &str = "takes no new messages";
+
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the disk usage is measured. It is long because a node may have thousands of files.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval at which the disk usage is measured while the free space changes fast, as during a healing or after a purge.
+const CHANGING_DISK_USAGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Free space counts as changed once it differs by this fraction of the node's data, and by at least
+/// [`DISK_CHANGE_BYTES_MIN`]. The more files a node has, the more rarely they are thus measured.
+const DISK_CHANGE_DIVISOR: u64 = 32;
+const DISK_CHANGE_BYTES_MIN: u64 = 4 << 20;
 /// Time without any message after which a group's leader or its followers may have failed. Nodes exchange their status
 /// each second.
 const LEADER_SILENCE_MAX: Duration = Duration::from_millis(1_500);
@@ -117,13 +126,13 @@ impl<E: Env> NodeVitals<E> {
 
     /// Periodically checks the node's readiness and disk usage, until `service` has stopped.
     pub async fn watch(self: Arc<Self>, service: Service<E>) {
-        let mut measured: Option<InstantOf<E>> = None;
+        let mut measured: Option<(InstantOf<E>, u64)> = None;
         loop {
             let mut reasons = self.not_ready_reasons(&service);
-            reasons.extend(self.store.space().refuses_writes().map(|why| format!("takes no new messages: {why}")));
+            reasons.extend(self.store.space().refuses_writes().map(|why| format!("{FULL_DISK_REASON}: {why}")));
             self.set_not_ready(reasons);
-            if measured.is_none_or(|measured| measured.elapsed() >= DISK_USAGE_INTERVAL) {
-                measured = Some(now::<E>());
+            if measured.is_none_or(|(at, free_bytes)| at.elapsed() >= self.disk_usage_interval(free_bytes)) {
+                measured = Some((now::<E>(), self.disk_free_bytes()));
                 self.measure_disk_usage().await;
             }
             self.first_check_done.close();
@@ -379,6 +388,13 @@ impl<E: Env> NodeVitals<E> {
 
     fn replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, ReplicaMonitor<E>>> {
         self.replicas.lock()
+    }
+
+    /// Returns the time between two measurements of the disk usage, if `free_bytes` were free at the first.
+    fn disk_usage_interval(&self, free_bytes: u64) -> Duration {
+        let change_min = (self.disk_used_bytes() / DISK_CHANGE_DIVISOR).max(DISK_CHANGE_BYTES_MIN);
+        let has_changed = self.disk_free_bytes().abs_diff(free_bytes) >= change_min;
+        if has_changed { CHANGING_DISK_USAGE_INTERVAL } else { DISK_USAGE_INTERVAL }
     }
 
     async fn measure_disk_usage(&self) {

@@ -1,5 +1,5 @@
-//! Finds the items of "Needs attention" that concern the whole cluster: expiring certificates, overdue backups, a
-//! missing root of trust, nodes without spares or with an outdated bundle, and a held feature level.
+//! Finds the items of "Needs attention" that concern the whole cluster: too few nodes, expiring certificates, overdue
+//! backups, a missing root of trust, nodes without spares or with an outdated bundle, and a held feature level.
 
 use std::sync::atomic::Ordering;
 
@@ -7,6 +7,7 @@ use unibus_proto::v1::{NodeState, NodeStatus};
 use unibus_raft_store::env::Env;
 
 use super::{Finding, FindingKind, Visibility, format_rough_duration};
+use crate::cluster::members::state;
 use crate::service::Service;
 use crate::service::cluster::feature_level::{END_HOLD_REMEDY, describe_hold};
 
@@ -27,6 +28,7 @@ impl<E: Env> Service<E> {
     pub(super) fn cluster_findings(&self) -> Vec<Finding> {
         let nodes = self.status().nodes;
         let mut findings = expiry_findings(&nodes, self.now_ms());
+        findings.extend(self.missing_redundancy_finding());
         if !self.inner.attention.is_development.load(Ordering::Relaxed) {
             findings.extend(self.overdue_backup_finding());
         }
@@ -35,6 +37,23 @@ impl<E: Env> Service<E> {
         findings.extend(nodes.iter().filter_map(outdated_bundle_finding));
         findings.extend(held_level_finding(&nodes));
         findings
+    }
+
+    fn missing_redundancy_finding(&self) -> Option<Finding> {
+        let rows = self.shards().meta().view(|machine| machine.node_rows());
+        let staying = rows.iter().filter(|row| matches!(state(row), NodeState::Voter | NodeState::Draining));
+        let problem = match staying.count() {
+            1 if self.inner.parts.nodes.len() > 1 => "the cluster has only 1 node left, and all data is on its disk",
+            2 => "the cluster has only 2 nodes, and stops if either of them fails",
+            _ => return None,
+        };
+        Some(Finding {
+            kind: FindingKind::NoRedundancy,
+            audience: Visibility::AdminsOnly,
+            object: String::new(),
+            problem: problem.into(),
+            remedy: format!("list three working hosts in cluster.toml, and run {INSTALL_COMMAND}"),
+        })
     }
 
     fn missing_spare_findings(&self) -> Vec<Finding> {

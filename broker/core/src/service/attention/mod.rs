@@ -37,6 +37,7 @@ const SCRAPE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The kinds of items in the list "Needs attention".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FindingKind {
+    NoRedundancy,
     Certificate,
     Authority,
     Backup,
@@ -54,7 +55,8 @@ enum FindingKind {
 }
 
 /// All kinds of items with their names in the API, in the order in which they are listed.
-const KIND_NAMES: [(FindingKind, &str); 14] = [
+const KIND_NAMES: [(FindingKind, &str); 15] = [
+    (FindingKind::NoRedundancy, "no-redundancy"),
     (FindingKind::Certificate, "certificate"),
     (FindingKind::Authority, "authority"),
     (FindingKind::Backup, "backup"),
