@@ -10,6 +10,7 @@ use crate::dev::{Home, until};
 
 const STAND_INS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../chaos/lib/hosts");
 const INSTALL: &str = "unibus-node install cluster.toml";
+const TWO_NODES: &str = "the cluster has only 2 nodes, and stops if either of them fails";
 
 /// An operator's machine, and the hosts 127.0.0.1 to 127.0.0.3.
 struct Site {
@@ -110,7 +111,7 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     site.ok("unibusctl service new billing --new-room jobs.in");
     site.ok("UNIBUS_CREDENTIALS_FILE=billing.credentials unibusctl pub jobs.in one");
     assert!(site.ok("unibusctl room member list jobs.in").contains("recovery"));
-    assert_eq!(site.attention(), [""; 0]);
+    assert_eq!(site.attention(), [TWO_NODES]);
     let guest = Home::new();
     guest.file("token", &site.ok("unibusctl user invite bob --room jobs.in"));
     guest.ok("unibusctl join <token");
@@ -139,7 +140,7 @@ fn an_interrupted_installation_ends_with_a_root_and_never_forms_a_second_cluster
     assert_eq!(site.home.read("jobs.in"), "one");
     assert_eq!(site.user_connections("n2"), "600\n");
     assert_eq!(site.ok("find plan -name restored -o -name '*.credentials'"), "plan/recovery.credentials\n");
-    assert_eq!(site.attention(), [""; 0]);
+    assert_eq!(site.attention(), [TWO_NODES]);
     site.refuses(&format!("{INSTALL} --out lost"), "pass the newest plan");
 }
 
@@ -160,7 +161,7 @@ fn the_plan_follows_the_cluster_and_the_nodes_follow_the_list() {
     site.list(&[1, 2], "user_connections = 600");
     site.ok(INSTALL);
     assert_eq!(site.user_connections("n1"), "600\n");
-    assert_eq!(site.attention(), [""; 0]);
+    assert_eq!(site.attention(), [TWO_NODES]);
 
     // The name and the address are free again, and the new node has the shared settings and spares of its own.
     site.list(&[1, 2, 3], "user_connections = 600");
@@ -266,6 +267,19 @@ fn a_corrected_setting_reaches_the_node_that_it_has_left_unready() {
 
     site.list(&[1, 2, 3], "");
     assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
+}
+
+#[test]
+fn a_full_disk_is_reported_and_not_waited_for() {
+    let site = Site::new();
+    site.list(&[1], "");
+    site.ok(&format!("{INSTALL} --admin ann"));
+    assert_eq!(site.attention(), [""; 0], "it was planned with one node");
+
+    site.ok("sed -i 's/^.store.$/&\\ndisk_low_bytes = \"900 TiB\"/' cluster.toml");
+    let said = site.home.fails(&Site::with_hosts(&format!("timeout 90 {INSTALL}")), &[3]);
+
+    assert!(said.contains("left to do: n1 is not ready: takes no new messages"), "{said}");
 }
 
 #[test]

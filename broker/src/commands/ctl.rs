@@ -58,7 +58,6 @@ pub(super) struct ClusterView {
     /// All nodes that the cluster has ever had, and those that ask to join.
     pub members: Vec<Member>,
     pub statuses: Vec<NodeStatus>,
-    pub problems: Vec<String>,
     /// True if the cluster reports that its access log has not begun, or lacks an active user.
     pub lacks_root: bool,
 }
@@ -66,11 +65,21 @@ pub(super) struct ClusterView {
 /// The parts of a node's entry in `unibusctl status --json` that a plan needs.
 #[derive(Deserialize)]
 pub(super) struct NodeStatus {
+    pub node_id: u64,
     pub name: String,
     pub reachable: bool,
     pub not_ready: Vec<String>,
     /// The edition of the node's bundle; `None` if the node has no bundle.
     pub bundle_edition: Option<String>,
+    pub links: Vec<LinkStatus>,
+}
+
+/// A node's report on its link to another node.
+#[derive(Deserialize)]
+pub(super) struct LinkStatus {
+    pub node_id: u64,
+    /// 0 while the other node is heard.
+    pub silent_seconds: u64,
 }
 
 impl Ctl {
@@ -170,7 +179,6 @@ impl Ctl {
         struct Status {
             cluster_id: String,
             nodes: Vec<NodeStatus>,
-            problems: Vec<String>,
             attention: Option<Attention>,
         }
         #[derive(Deserialize)]
@@ -193,7 +201,7 @@ impl Ctl {
             return Err("the nodes that answer are from before the restore that wrote this plan".into());
         }
         let lacks_root = status.attention.is_some_and(|attention| attention.totals.contains_key("no-root"));
-        Ok(ClusterView { members, statuses: status.nodes, problems: status.problems, lacks_root })
+        Ok(ClusterView { members, statuses: status.nodes, lacks_root })
     }
 
     /// Fails while a node has joined only some of the Raft groups. The error tells its progress.

@@ -110,11 +110,12 @@ impl Hosts {
         permitted.try_for_each(|host| host.run("end the first start", &format!("rm -f {FORM_FILE}"), Input::Nothing))
     }
 
-    /// Restarts the nodes whose settings have changed, one at a time. `wait_until_healthy` is called between them.
-    pub fn restart_for_new_settings(&self, wait_until_healthy: impl Fn() -> Result<(), String>) -> Result<(), String> {
+    /// Restarts the nodes whose settings have changed, one at a time. `wait_until_safe` is called with each node's name
+    /// before its restart.
+    pub fn restart_for_new_settings(&self, wait_until_safe: impl Fn(&str) -> Result<(), String>) -> Result<(), String> {
         for host in self.reached.iter().filter(|host| host.needs_restart && self.are_all_reached()) {
+            wait_until_safe(&host.entry.name)?;
             host.restart_for_new_settings()?;
-            wait_until_healthy()?;
         }
         Ok(())
     }
