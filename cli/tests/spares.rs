@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
+use unibus_host::files::CredentialBundle;
 
 use crate::dev::{Home, NodeProcess, until};
 
@@ -108,6 +109,40 @@ fn a_healed_node_is_managed_under_its_name() {
     assert_eq!(cluster.home.ok("unibusctl node spares"), "n1\t4\nn2\t4\n");
     assert_eq!(cluster.rows("n3")[1]["spares"], 0);
     assert_eq!(cluster.home.read("a.b"), "onetwo");
+}
+
+#[test]
+fn the_last_node_that_a_credential_bundle_knows_is_kept() {
+    let mut cluster = Cluster::form("127.0.0.1");
+    let home = &cluster.home;
+    home.ok("unibusctl service new plain && unibusctl service new rekeyed");
+    home.ok("unibusctl service new kept --keeper kept.keeper && unibusctl service new rotated --keeper rotated.keeper");
+    home.ok("unibusctl service new revoked");
+    // Repeating `service new` records the addresses that the file has, as if it came from a cluster of n3 alone.
+    let address = cluster.rows("n3")[0]["client_address"].as_str().unwrap().to_owned();
+    for name in ["plain", "rekeyed", "kept", "rotated", "revoked"] {
+        let path = home.path().join(format!("{name}.credentials"));
+        let mut bundle = CredentialBundle::load(&path).unwrap();
+        bundle.nodes = vec![address.clone(), format!("{ALIAS}:7400")];
+        bundle.replace(&path).unwrap();
+        home.ok(&format!("unibusctl service new {name} $(test -e {name}.keeper && echo --keeper {name}.keeper)"));
+    }
+    let stranded = |home: &Home| {
+        let said = home.fails("unibusctl node remove n3 --yes", &[4]);
+        assert!(said.contains("unibusctl service refresh") && !said.contains("permission"), "{said}");
+        said.split_once("know: ").unwrap().1.split(';').next().unwrap().to_owned()
+    };
+    assert_eq!(stranded(home), "kept, plain, rekeyed, revoked, rotated");
+
+    home.ok("unibusctl service refresh plain.credentials kept.keeper && unibusctl service rotate rotated");
+    home.ok("unibusctl user revoke revoked --yes && unibusctl identity new rekeyed");
+    home.ok("unibusctl user rekey rekeyed --key rekeyed.pub --yes");
+    assert_eq!(stranded(home), "kept", "no program starts from a keeper");
+
+    cluster.running.remove("n3");
+    cluster.home.ok("unibusctl node remove n3 --yes --force");
+    cluster.home.ok("unibusctl service refresh kept.credentials");
+    cluster.home.ok("UNIBUS_CREDENTIALS_FILE=kept.credentials unibusctl whoami");
 }
 
 #[test]

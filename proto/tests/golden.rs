@@ -80,6 +80,7 @@ fn every_kind_of_command() {
             Command::RoomRestore(_) => "room-restore",
             Command::ConsumerRestore(_) => "consumer-restore",
             Command::NodeRemove(_) => "node-remove",
+            Command::AddressesPut(_) => "addresses-put",
             Command::NodeGone(_) => "node-gone",
             Command::GrantChange(_) => "grant-change",
             Command::AccessChanged(_) => "access-changed",
@@ -122,7 +123,7 @@ fn every_kind_of_command() {
             &log::Proposal { at_ms: ex::AT, command: Some(command), ..log::Proposal::default() },
         );
     }
-    assert_eq!(ex::commands().len(), 76, "one of each kind");
+    assert_eq!(ex::commands().len(), 77, "one of each kind");
     let opening = log::PublishGroup { first_number: 1, producers_max: 10_000, ..ex::publish_group() };
     check("publish-group-opening", &opening);
 }
@@ -231,6 +232,12 @@ fn fields_of_succession() {
     check("state-tick-devices", &log::StateTick { valid_devices, lists_all_devices: true, ..Default::default() });
     check("room-forget-actor", &log::RoomForget { actor: "bob".into(), origin: "device".into(), ..Default::default() });
     check("roster-event-returning", &v1::RosterEvent { returning_key: vec![2; 32].into(), ..Default::default() });
+}
+
+#[test]
+fn addresses_of_credential_bundles() {
+    check("row-addresses", &row::AddressesRow { user_key: vec![2; 32].into(), addresses: vec!["n1:7400".into()] });
+    check("node-remove-forced", &log::NodeRemove { node_id: 3, force: true, ..Default::default() });
 }
 
 #[test]

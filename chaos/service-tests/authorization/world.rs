@@ -265,6 +265,7 @@ impl World {
             "PublishDeviceList" => {
                 PublishDeviceListRequest { request_id: unique(16), device_list: Some(list), bundles }.encode_to_vec()
             }
+            "RecordAddresses" => RecordAddressesRequest::default().encode_to_vec(),
             "GetDeviceList" => GetDeviceListRequest { user: Self::handle(caller, object) }.encode_to_vec(),
             _ => panic!("{method}: no request is known for it"),
         }
@@ -492,7 +493,7 @@ fn cluster_request(method: &str) -> Vec<u8> {
         "SetSpares" => {
             SetSparesRequest { request_id, nodes: vec![NodeSpares { name: node, spares: Vec::new() }] }.encode_to_vec()
         }
-        "RemoveNode" => RemoveNodeRequest { request_id, node }.encode_to_vec(),
+        "RemoveNode" => RemoveNodeRequest { request_id, node, force: false }.encode_to_vec(),
         "ReplaceNode" => ReplaceNodeRequest { request_id, node, with: "n10".into() }.encode_to_vec(),
         _ => panic!("{method}: no request is known for it"),
     }

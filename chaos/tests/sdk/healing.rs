@@ -306,7 +306,7 @@ fn the_spares_of_a_removed_node_are_void_and_cannot_be_registered_again() {
     simulate(async {
         let site = Site::founded(2, HOUR).await;
         eventually("the nodes hear of each other", || site.service(N1).peers_reachable() == 2).await;
-        let request = RemoveNodeRequest { request_id: unique(16), node: "n3".into() };
+        let request = RemoveNodeRequest { request_id: unique(16), node: "n3".into(), force: false };
         site.service(N1).remove_node(&Caller::Local, request).await.unwrap();
         site.cluster.lose_disk(N3);
         site.expect_waiting(&[N3], &["removed"]).await;

@@ -461,9 +461,12 @@ type BackupRecord struct {
 	// The cluster from which it was taken.
 	Source *BackupSource `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
 	// All groups, by id.
-	Groups        []*BackupGroup `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Groups []*BackupGroup `protobuf:"bytes,2,rep,name=groups,proto3" json:"groups,omitempty"`
+	// Time of the restore that has created the cluster's certificate authority for clients, milliseconds since the Unix
+	// epoch; 0 if none has. It tells a rehearsal from the live cluster, whose id it has. Not set by 0.4.0.
+	AuthorityRestoredMs *uint64 `protobuf:"varint,3,opt,name=authority_restored_ms,json=authorityRestoredMs,proto3,oneof" json:"authority_restored_ms,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *BackupRecord) Reset() {
@@ -510,6 +513,13 @@ func (x *BackupRecord) GetGroups() []*BackupGroup {
 	return nil
 }
 
+func (x *BackupRecord) GetAuthorityRestoredMs() uint64 {
+	if x != nil && x.AuthorityRestoredMs != nil {
+		return *x.AuthorityRestoredMs
+	}
+	return 0
+}
+
 var File_unibus_v1_backup_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_backup_proto_rawDesc = "" +
@@ -542,10 +552,12 @@ const file_unibus_v1_backup_proto_rawDesc = "" +
 	"\x04hash\x18\x01 \x01(\fR\x04hash\x12\x16\n" +
 	"\x06length\x18\x02 \x01(\x04R\x06length\"!\n" +
 	"\vBackupChunk\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\"o\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"\xc2\x01\n" +
 	"\fBackupRecord\x12/\n" +
 	"\x06source\x18\x01 \x01(\v2\x17.unibus.v1.BackupSourceR\x06source\x12.\n" +
-	"\x06groups\x18\x02 \x03(\v2\x16.unibus.v1.BackupGroupR\x06groups2d\n" +
+	"\x06groups\x18\x02 \x03(\v2\x16.unibus.v1.BackupGroupR\x06groups\x127\n" +
+	"\x15authority_restored_ms\x18\x03 \x01(\x04H\x00R\x13authorityRestoredMs\x88\x01\x01B\x18\n" +
+	"\x16_authority_restored_ms2d\n" +
 	"\rBackupService\x12S\n" +
 	"\fCreateBackup\x12\x1e.unibus.v1.CreateBackupRequest\x1a\x1f.unibus.v1.CreateBackupResponse(\x010\x01B-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
@@ -598,6 +610,7 @@ func file_unibus_v1_backup_proto_init() {
 		(*CreateBackupResponse_Group)(nil),
 		(*CreateBackupResponse_Chunk)(nil),
 	}
+	file_unibus_v1_backup_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

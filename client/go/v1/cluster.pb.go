@@ -679,9 +679,9 @@ type NodeStatus struct {
 	Subscriptions uint64 `protobuf:"varint,14,opt,name=subscriptions,proto3" json:"subscriptions,omitempty"`
 	// Duration of its last fsync of the log, in microseconds.
 	LastFsyncUs uint64 `protobuf:"varint,15,opt,name=last_fsync_us,json=lastFsyncUs,proto3" json:"last_fsync_us,omitempty"`
-	// The reason why it accepts no new messages as a leader: its disk is nearly full. Empty if it does accept them.
+	// Set if its disk is nearly full, with the details. While it is reachable, no leader then accepts bodies or values.
 	DiskFull string `protobuf:"bytes,16,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
-	// True if its disk has no space for the entries of other leaders either.
+	// True if its disk has no space to catch up on the bodies and values that other nodes have stored.
 	RefusesEntries bool `protobuf:"varint,17,opt,name=refuses_entries,json=refusesEntries,proto3" json:"refuses_entries,omitempty"`
 	// The certificates of its ports.
 	Certificates []*NodeCertificate `protobuf:"bytes,18,rep,name=certificates,proto3" json:"certificates,omitempty"`
@@ -3236,7 +3236,9 @@ type RemoveNodeRequest struct {
 	// 16 bytes.
 	RequestId []byte `protobuf:"bytes,1,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// Name or id.
-	Node          string `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	Node string `protobuf:"bytes,2,opt,name=node,proto3" json:"node,omitempty"`
+	// Removes the node even if a credential bundle knows no other node (see DeviceService.RecordAddresses).
+	Force         bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3283,6 +3285,13 @@ func (x *RemoveNodeRequest) GetNode() string {
 		return x.Node
 	}
 	return ""
+}
+
+func (x *RemoveNodeRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
 }
 
 // The recorded change; the groups follow.
@@ -3677,11 +3686,12 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\fpeer_address\x18\x03 \x01(\tR\vpeerAddress\x12%\n" +
 	"\x0eclient_address\x18\x04 \x01(\tR\rclientAddress\";\n" +
 	"\x10MoveNodeResponse\x12'\n" +
-	"\x04node\x18\x01 \x01(\v2\x13.unibus.v1.NodeInfoR\x04node\"F\n" +
+	"\x04node\x18\x01 \x01(\v2\x13.unibus.v1.NodeInfoR\x04node\"\\\n" +
 	"\x11RemoveNodeRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x12\n" +
-	"\x04node\x18\x02 \x01(\tR\x04node\"=\n" +
+	"\x04node\x18\x02 \x01(\tR\x04node\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\"=\n" +
 	"\x12RemoveNodeResponse\x12'\n" +
 	"\x04node\x18\x01 \x01(\v2\x13.unibus.v1.NodeInfoR\x04node\"[\n" +
 	"\x12ReplaceNodeRequest\x12\x1d\n" +

@@ -250,6 +250,89 @@ func (x *GetDeviceListResponse) GetBundles() []*Signed {
 	return nil
 }
 
+// Records the addresses of a credential bundle.
+type RecordAddressesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// host:port. Only the client addresses of the cluster's current nodes are kept.
+	Addresses     []string `protobuf:"bytes,1,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordAddressesRequest) Reset() {
+	*x = RecordAddressesRequest{}
+	mi := &file_unibus_v1_device_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordAddressesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordAddressesRequest) ProtoMessage() {}
+
+func (x *RecordAddressesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_device_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordAddressesRequest.ProtoReflect.Descriptor instead.
+func (*RecordAddressesRequest) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_device_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RecordAddressesRequest) GetAddresses() []string {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+// Done.
+type RecordAddressesResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordAddressesResponse) Reset() {
+	*x = RecordAddressesResponse{}
+	mi := &file_unibus_v1_device_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordAddressesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordAddressesResponse) ProtoMessage() {}
+
+func (x *RecordAddressesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_unibus_v1_device_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordAddressesResponse.ProtoReflect.Descriptor instead.
+func (*RecordAddressesResponse) Descriptor() ([]byte, []int) {
+	return file_unibus_v1_device_proto_rawDescGZIP(), []int{5}
+}
+
 var File_unibus_v1_device_proto protoreflect.FileDescriptor
 
 const file_unibus_v1_device_proto_rawDesc = "" +
@@ -270,10 +353,14 @@ const file_unibus_v1_device_proto_rawDesc = "" +
 	"\buser_key\x18\x01 \x01(\fR\auserKey\x122\n" +
 	"\vdevice_list\x18\x02 \x01(\v2\x11.unibus.v1.SignedR\n" +
 	"deviceList\x12+\n" +
-	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles2\xc3\x01\n" +
+	"\abundles\x18\x03 \x03(\v2\x11.unibus.v1.SignedR\abundles\"6\n" +
+	"\x16RecordAddressesRequest\x12\x1c\n" +
+	"\taddresses\x18\x01 \x03(\tR\taddresses\"\x19\n" +
+	"\x17RecordAddressesResponse2\x9d\x02\n" +
 	"\rDeviceService\x12^\n" +
 	"\x11PublishDeviceList\x12#.unibus.v1.PublishDeviceListRequest\x1a$.unibus.v1.PublishDeviceListResponse\x12R\n" +
-	"\rGetDeviceList\x12\x1f.unibus.v1.GetDeviceListRequest\x1a .unibus.v1.GetDeviceListResponseB-\n" +
+	"\rGetDeviceList\x12\x1f.unibus.v1.GetDeviceListRequest\x1a .unibus.v1.GetDeviceListResponse\x12X\n" +
+	"\x0fRecordAddresses\x12!.unibus.v1.RecordAddressesRequest\x1a\".unibus.v1.RecordAddressesResponseB-\n" +
 	"\tunibus.v1P\x01Z\x12unibus/v1;unibusv1\xaa\x02\tUnibus.V1b\x06proto3"
 
 var (
@@ -288,25 +375,29 @@ func file_unibus_v1_device_proto_rawDescGZIP() []byte {
 	return file_unibus_v1_device_proto_rawDescData
 }
 
-var file_unibus_v1_device_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
+var file_unibus_v1_device_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_unibus_v1_device_proto_goTypes = []any{
 	(*PublishDeviceListRequest)(nil),  // 0: unibus.v1.PublishDeviceListRequest
 	(*PublishDeviceListResponse)(nil), // 1: unibus.v1.PublishDeviceListResponse
 	(*GetDeviceListRequest)(nil),      // 2: unibus.v1.GetDeviceListRequest
 	(*GetDeviceListResponse)(nil),     // 3: unibus.v1.GetDeviceListResponse
-	(*Signed)(nil),                    // 4: unibus.v1.Signed
+	(*RecordAddressesRequest)(nil),    // 4: unibus.v1.RecordAddressesRequest
+	(*RecordAddressesResponse)(nil),   // 5: unibus.v1.RecordAddressesResponse
+	(*Signed)(nil),                    // 6: unibus.v1.Signed
 }
 var file_unibus_v1_device_proto_depIdxs = []int32{
-	4, // 0: unibus.v1.PublishDeviceListRequest.device_list:type_name -> unibus.v1.Signed
-	4, // 1: unibus.v1.PublishDeviceListRequest.bundles:type_name -> unibus.v1.Signed
-	4, // 2: unibus.v1.GetDeviceListResponse.device_list:type_name -> unibus.v1.Signed
-	4, // 3: unibus.v1.GetDeviceListResponse.bundles:type_name -> unibus.v1.Signed
+	6, // 0: unibus.v1.PublishDeviceListRequest.device_list:type_name -> unibus.v1.Signed
+	6, // 1: unibus.v1.PublishDeviceListRequest.bundles:type_name -> unibus.v1.Signed
+	6, // 2: unibus.v1.GetDeviceListResponse.device_list:type_name -> unibus.v1.Signed
+	6, // 3: unibus.v1.GetDeviceListResponse.bundles:type_name -> unibus.v1.Signed
 	0, // 4: unibus.v1.DeviceService.PublishDeviceList:input_type -> unibus.v1.PublishDeviceListRequest
 	2, // 5: unibus.v1.DeviceService.GetDeviceList:input_type -> unibus.v1.GetDeviceListRequest
-	1, // 6: unibus.v1.DeviceService.PublishDeviceList:output_type -> unibus.v1.PublishDeviceListResponse
-	3, // 7: unibus.v1.DeviceService.GetDeviceList:output_type -> unibus.v1.GetDeviceListResponse
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
+	4, // 6: unibus.v1.DeviceService.RecordAddresses:input_type -> unibus.v1.RecordAddressesRequest
+	1, // 7: unibus.v1.DeviceService.PublishDeviceList:output_type -> unibus.v1.PublishDeviceListResponse
+	3, // 8: unibus.v1.DeviceService.GetDeviceList:output_type -> unibus.v1.GetDeviceListResponse
+	5, // 9: unibus.v1.DeviceService.RecordAddresses:output_type -> unibus.v1.RecordAddressesResponse
+	7, // [7:10] is the sub-list for method output_type
+	4, // [4:7] is the sub-list for method input_type
 	4, // [4:4] is the sub-list for extension type_name
 	4, // [4:4] is the sub-list for extension extendee
 	0, // [0:4] is the sub-list for field type_name
@@ -324,7 +415,7 @@ func file_unibus_v1_device_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_unibus_v1_device_proto_rawDesc), len(file_unibus_v1_device_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   4,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

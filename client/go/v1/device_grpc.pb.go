@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	DeviceService_PublishDeviceList_FullMethodName = "/unibus.v1.DeviceService/PublishDeviceList"
 	DeviceService_GetDeviceList_FullMethodName     = "/unibus.v1.DeviceService/GetDeviceList"
+	DeviceService_RecordAddresses_FullMethodName   = "/unibus.v1.DeviceService/RecordAddresses"
 )
 
 // DeviceServiceClient is the client API for DeviceService service.
@@ -34,6 +35,9 @@ type DeviceServiceClient interface {
 	PublishDeviceList(ctx context.Context, in *PublishDeviceListRequest, opts ...grpc.CallOption) (*PublishDeviceListResponse, error)
 	// Returns the newest device list of a user, with the bundles of their live devices.
 	GetDeviceList(ctx context.Context, in *GetDeviceListRequest, opts ...grpc.CallOption) (*GetDeviceListResponse, error)
+	// Records the node addresses in the caller's newest credential bundle, in place of the earlier record. The cluster then
+	// refuses to remove or replace the last of those nodes. Safe to repeat.
+	RecordAddresses(ctx context.Context, in *RecordAddressesRequest, opts ...grpc.CallOption) (*RecordAddressesResponse, error)
 }
 
 type deviceServiceClient struct {
@@ -64,6 +68,16 @@ func (c *deviceServiceClient) GetDeviceList(ctx context.Context, in *GetDeviceLi
 	return out, nil
 }
 
+func (c *deviceServiceClient) RecordAddresses(ctx context.Context, in *RecordAddressesRequest, opts ...grpc.CallOption) (*RecordAddressesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RecordAddressesResponse)
+	err := c.cc.Invoke(ctx, DeviceService_RecordAddresses_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // DeviceServiceServer is the server API for DeviceService service.
 // All implementations must embed UnimplementedDeviceServiceServer
 // for forward compatibility.
@@ -75,6 +89,9 @@ type DeviceServiceServer interface {
 	PublishDeviceList(context.Context, *PublishDeviceListRequest) (*PublishDeviceListResponse, error)
 	// Returns the newest device list of a user, with the bundles of their live devices.
 	GetDeviceList(context.Context, *GetDeviceListRequest) (*GetDeviceListResponse, error)
+	// Records the node addresses in the caller's newest credential bundle, in place of the earlier record. The cluster then
+	// refuses to remove or replace the last of those nodes. Safe to repeat.
+	RecordAddresses(context.Context, *RecordAddressesRequest) (*RecordAddressesResponse, error)
 	mustEmbedUnimplementedDeviceServiceServer()
 }
 
@@ -90,6 +107,9 @@ func (UnimplementedDeviceServiceServer) PublishDeviceList(context.Context, *Publ
 }
 func (UnimplementedDeviceServiceServer) GetDeviceList(context.Context, *GetDeviceListRequest) (*GetDeviceListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetDeviceList not implemented")
+}
+func (UnimplementedDeviceServiceServer) RecordAddresses(context.Context, *RecordAddressesRequest) (*RecordAddressesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RecordAddresses not implemented")
 }
 func (UnimplementedDeviceServiceServer) mustEmbedUnimplementedDeviceServiceServer() {}
 func (UnimplementedDeviceServiceServer) testEmbeddedByValue()                       {}
@@ -148,6 +168,24 @@ func _DeviceService_GetDeviceList_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DeviceService_RecordAddresses_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecordAddressesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DeviceServiceServer).RecordAddresses(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DeviceService_RecordAddresses_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DeviceServiceServer).RecordAddresses(ctx, req.(*RecordAddressesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // DeviceService_ServiceDesc is the grpc.ServiceDesc for DeviceService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -162,6 +200,10 @@ var DeviceService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetDeviceList",
 			Handler:    _DeviceService_GetDeviceList_Handler,
+		},
+		{
+			MethodName: "RecordAddresses",
+			Handler:    _DeviceService_RecordAddresses_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

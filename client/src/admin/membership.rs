@@ -68,8 +68,16 @@ impl Client {
     }
 
     /// Removes a node (name or id) from the cluster permanently. The Raft groups drop the node in the background.
+    /// Fails with `FORBIDDEN` if a credential bundle knows no other node.
     pub async fn remove_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
-        let request = v1::RemoveNodeRequest { request_id: self.request_id(), node: node.into() };
+        let request = v1::RemoveNodeRequest { request_id: self.request_id(), node: node.into(), force: false };
+        Ok(self.core.node_remove(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
+    }
+
+    /// Like [`remove_node`](Self::remove_node), but also if a credential bundle knows no other node.
+    #[doc(hidden)]
+    pub async fn force_remove_node(&self, node: &str) -> Result<v1::NodeInfo, Error> {
+        let request = v1::RemoveNodeRequest { request_id: self.request_id(), node: node.into(), force: true };
         Ok(self.core.node_remove(&self.core.target(Target::Any), request).await?.node.unwrap_or_default())
     }
 

@@ -12,7 +12,7 @@ pub struct Proposal {
     /// Exactly one.
     #[prost(
         oneof = "proposal::Command",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 112, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170, 180, 181, 182, 183, 184"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 49, 44, 45, 46, 47, 48, 50, 60, 61, 62, 63, 70, 80, 81, 82, 64, 100, 65, 83, 130, 110, 112, 111, 95, 96, 140, 141, 142, 150, 160, 161, 170, 180, 181, 182, 183, 184, 190"
     )]
     pub command: ::core::option::Option<proposal::Command>,
 }
@@ -253,6 +253,9 @@ pub mod proposal {
         /// each shard and then meta, level 15: opens a cluster that a restore or recovery has closed.
         #[prost(message, tag = "184")]
         ClusterOpen(super::ClusterOpen),
+        /// meta, level 15: records the node addresses in a user's newest credential bundle.
+        #[prost(message, tag = "190")]
+        AddressesPut(super::AddressesPut),
     }
 }
 /// A node of the plan.
@@ -720,6 +723,19 @@ pub struct NodeRemove {
     /// The node and device of the request, or the local socket; not part of the request's identity.
     #[prost(string, tag = "4")]
     pub origin: ::prost::alloc::string::String,
+    /// Level 15: removes the node even if a credential bundle knows no other node.
+    #[prost(bool, tag = "5")]
+    pub force: bool,
+}
+/// Records the node addresses in a user's newest credential bundle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddressesPut {
+    /// The user's handle.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    /// Client addresses of nodes; without any, the record is deleted.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Records that no group has the node any more.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -274,6 +274,16 @@ pub struct OlderSignIn {
     #[prost(uint64, tag = "2")]
     pub seen_ms: u64,
 }
+/// meta: the node addresses in a user's newest credential bundle. By handle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AddressesRow {
+    /// The user's Ed25519 key at that time (32 bytes). The bundle ends with that key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub user_key: ::prost::bytes::Bytes,
+    /// Client addresses of nodes, at least one.
+    #[prost(string, repeated, tag = "2")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// meta: subject -> room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SubjectRow {

@@ -3870,6 +3870,16 @@ pub struct GetDeviceListResponse {
     #[prost(message, repeated, tag = "3")]
     pub bundles: ::prost::alloc::vec::Vec<Signed>,
 }
+/// Records the addresses of a credential bundle.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordAddressesRequest {
+    /// host:port. Only the client addresses of the cluster's current nodes are kept.
+    #[prost(string, repeated, tag = "1")]
+    pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Done.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordAddressesResponse {}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod device_service_client {
@@ -4003,6 +4013,32 @@ pub mod device_service_client {
                 .insert(GrpcMethod::new("unibus.v1.DeviceService", "GetDeviceList"));
             self.inner.unary(req, path, codec).await
         }
+        /// Records the node addresses in the caller's newest credential bundle, in place of the earlier record. The cluster then
+        /// refuses to remove or replace the last of those nodes. Safe to repeat.
+        pub async fn record_addresses(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecordAddressesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordAddressesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/unibus.v1.DeviceService/RecordAddresses",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("unibus.v1.DeviceService", "RecordAddresses"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4034,6 +4070,15 @@ pub mod device_service_server {
             request: tonic::Request<super::GetDeviceListRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetDeviceListResponse>,
+            tonic::Status,
+        >;
+        /// Records the node addresses in the caller's newest credential bundle, in place of the earlier record. The cluster then
+        /// refuses to remove or replace the last of those nodes. Safe to repeat.
+        async fn record_addresses(
+            &self,
+            request: tonic::Request<super::RecordAddressesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RecordAddressesResponse>,
             tonic::Status,
         >;
     }
@@ -4190,6 +4235,52 @@ pub mod device_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetDeviceListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/unibus.v1.DeviceService/RecordAddresses" => {
+                    #[allow(non_camel_case_types)]
+                    struct RecordAddressesSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::UnaryService<super::RecordAddressesRequest>
+                    for RecordAddressesSvc<T> {
+                        type Response = super::RecordAddressesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordAddressesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::record_addresses(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RecordAddressesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6766,6 +6857,10 @@ pub struct ListConsumersRequest {
     /// if the caller may not work on that consumer.
     #[prost(string, tag = "4")]
     pub name: ::prost::alloc::string::String,
+    /// With `room` and `name`, fills in only `name`, `settings`, `dead` and `dead_max`, which needs no other row than the
+    /// consumer's. A worker asks for these before it gives a job up. Nodes below feature level 15 fill in everything.
+    #[prost(bool, tag = "5")]
+    pub only_limits: bool,
 }
 /// The consumers: of one room all, as a user has at most 64 there; of all rooms the 100 with the most to do.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10010,6 +10105,9 @@ pub struct GetAudienceRequest {
     /// From the previous page; empty for the first.
     #[prost(string, tag = "4")]
     pub page_token: ::prost::alloc::string::String,
+    /// Handle of the only member to return; empty for all. Nodes below feature level 15 return all.
+    #[prost(string, tag = "5")]
+    pub only_user: ::prost::alloc::string::String,
 }
 /// A member with their devices.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10126,6 +10224,10 @@ pub struct ListKeyringsRequest {
     /// Returns only keyrings after this id; empty: from the first on.
     #[prost(bytes = "bytes", tag = "2")]
     pub after: ::prost::bytes::Bytes,
+    /// Leaves out the keyrings for which the caller's device has stored a wrap to each of these devices (16 bytes each, at
+    /// most 1,000). Nodes below feature level 15 leave out none.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub unless_given_to: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 /// A page of keyrings.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10133,6 +10235,9 @@ pub struct ListKeyringsResponse {
     /// In ascending order of id; empty after the last one.
     #[prost(message, repeated, tag = "1")]
     pub keyrings: ::prost::alloc::vec::Vec<StoredKeyring>,
+    /// Number of keyrings that `unless_given_to` has left out, up to the last one of this page or, if it is empty, to the end.
+    #[prost(uint64, tag = "2")]
+    pub left_out: u64,
 }
 /// Adds wraps.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -10990,10 +11095,10 @@ pub struct NodeStatus {
     /// Duration of its last fsync of the log, in microseconds.
     #[prost(uint64, tag = "15")]
     pub last_fsync_us: u64,
-    /// The reason why it accepts no new messages as a leader: its disk is nearly full. Empty if it does accept them.
+    /// Set if its disk is nearly full, with the details. While it is reachable, no leader then accepts bodies or values.
     #[prost(string, tag = "16")]
     pub disk_full: ::prost::alloc::string::String,
-    /// True if its disk has no space for the entries of other leaders either.
+    /// True if its disk has no space to catch up on the bodies and values that other nodes have stored.
     #[prost(bool, tag = "17")]
     pub refuses_entries: bool,
     /// The certificates of its ports.
@@ -11508,6 +11613,9 @@ pub struct RemoveNodeRequest {
     /// Name or id.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
+    /// Removes the node even if a credential bundle knows no other node (see DeviceService.RecordAddresses).
+    #[prost(bool, tag = "3")]
+    pub force: bool,
 }
 /// The recorded change; the groups follow.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13103,6 +13211,10 @@ pub struct BackupRecord {
     /// All groups, by id.
     #[prost(message, repeated, tag = "2")]
     pub groups: ::prost::alloc::vec::Vec<BackupGroup>,
+    /// Time of the restore that has created the cluster's certificate authority for clients, milliseconds since the Unix
+    /// epoch; 0 if none has. It tells a rehearsal from the live cluster, whose id it has. Not set by 0.4.0.
+    #[prost(uint64, optional, tag = "3")]
+    pub authority_restored_ms: ::core::option::Option<u64>,
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -15886,6 +15998,9 @@ pub struct FindMissingWrapsRequest {
     /// Returns only keyrings after this id; empty: from the first on.
     #[prost(bytes = "bytes", tag = "2")]
     pub after: ::prost::bytes::Bytes,
+    /// Handle of the only member whose devices count; empty for all readers. Nodes below feature level 15 count all.
+    #[prost(string, tag = "3")]
+    pub only_user: ::prost::alloc::string::String,
 }
 /// A keyring that lacks wraps.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -17371,8 +17486,8 @@ pub mod space_service_server {
 /// A condition that needs attention. Its texts are for people, and are not signed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AttentionItem {
-    /// "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed", "quota", "no-admin",
-    /// "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
+    /// "no-redundancy", "certificate", "authority", "backup", "schedule", "no-worker", "dead", "set-aside", "missed",
+    /// "quota", "no-admin", "no-root", "no-spare", "bundle" or "held". Later versions may add kinds.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// The name of the node, room or user; empty if the item is about the cluster.

@@ -262,7 +262,9 @@ pub fn commands() -> Vec<Command> {
             node_id: 3,
             actor: "alice".into(),
             origin: String::new(),
+            force: false,
         }),
+        Command::AddressesPut(log::AddressesPut { user: "alice".into(), addresses: vec!["n1:7400".into()] }),
         Command::NodeGone(log::NodeGone { node_id: 3 }),
         Command::GrantChange(log::GrantChange {
             request_id: id(2),

@@ -21,6 +21,7 @@ use crate::expiry;
 use crate::invariants;
 use crate::limits::Limits;
 use crate::meta::access_log;
+use crate::meta::addresses;
 use crate::meta::certificate;
 use crate::meta::cluster;
 use crate::meta::device;
@@ -184,6 +185,7 @@ pub(crate) fn dispatch_command(step: &mut Step<'_>, command: Option<Command>) ->
         Command::NodeHeal(heal) => spare::replace_node_with_spare(step, &heal),
         Command::NodeMove(moved) => node::change_addresses(step, moved),
         Command::NodeRemove(remove) => node::remove_node(step, remove),
+        Command::AddressesPut(put) => addresses::put_addresses(step, put),
         Command::NodeGone(gone) => node::mark_removed(step, &gone),
         Command::GrantChange(change) => grant::change_grant(step, change),
         Command::AccessChanged(told) => grant::store_access_in_shard(step, told),
@@ -273,6 +275,7 @@ fn check_command_fits_group(group: GroupId, command: &Command) -> Result<(), Rej
         Command::NodeHeal(_) => ("NodeHeal", GroupKind::Meta),
         Command::NodeMove(_) => ("NodeMove", GroupKind::Meta),
         Command::NodeRemove(_) => ("NodeRemove", GroupKind::Meta),
+        Command::AddressesPut(_) => ("AddressesPut", GroupKind::Meta),
         Command::NodeGone(_) => ("NodeGone", GroupKind::Meta),
         Command::GrantChange(_) => ("GrantChange", GroupKind::Meta),
         Command::AccessChanged(_) => ("AccessChanged", GroupKind::Shard),

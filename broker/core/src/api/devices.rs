@@ -4,6 +4,7 @@ use tonic::{Request, Response, Status, async_trait};
 use unibus_proto::v1::device_service_server::DeviceService;
 use unibus_proto::v1::{
     GetDeviceListRequest, GetDeviceListResponse, PublishDeviceListRequest, PublishDeviceListResponse,
+    RecordAddressesRequest, RecordAddressesResponse,
 };
 use unibus_raft_store::env::Env;
 
@@ -25,5 +26,14 @@ impl<E: Env> DeviceService for Api<E> {
     ) -> Result<Response<GetDeviceListResponse>, Status> {
         let caller = caller(&request)?;
         answer(self.service.get_device_list(&caller, request.into_inner()).await)
+    }
+
+    async fn record_addresses(
+        &self,
+        request: Request<RecordAddressesRequest>,
+    ) -> Result<Response<RecordAddressesResponse>, Status> {
+        let caller = caller(&request)?;
+        let recorded = self.service.record_addresses(&caller, request.into_inner()).await;
+        answer(recorded.map(|()| RecordAddressesResponse {}))
     }
 }

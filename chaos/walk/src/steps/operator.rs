@@ -135,6 +135,7 @@ impl World {
                     self.site.insist(async || client.add_node(&new_name).await).await?;
                     self.await_node(new, NodeState::Voter).await?;
                 }
+                self.check_last_known_node_stays(&old_name).await?;
                 cluster.kill(old, true);
                 cluster.retire(old);
                 match change {
@@ -145,6 +146,23 @@ impl World {
             }
         }
         Ok(true)
+    }
+
+    /// Records a credential bundle that knows only the node `name`, expects the cluster to keep that node, and then
+    /// records one that knows all nodes.
+    async fn check_last_known_node_stays(&self, name: &str) -> Checked {
+        let bus = self.bus(User::Ada);
+        let client = bus.client();
+        let nodes = self.site.insist(async || client.list_nodes().await).await?.nodes;
+        let all: Vec<String> = nodes.iter().map(|node| node.client_address.clone()).collect();
+        let own: Vec<String> = nodes.into_iter().filter(|it| it.name == name).map(|it| it.client_address).collect();
+
+        self.site.insist(async || client.record_addresses(own.clone()).await).await?;
+        let removed = self.site.insist(async || client.remove_node(name).await).await;
+        let is_refused = removed.as_ref().is_err_and(|error| error.message.contains("credential bundles"));
+        ensure!(Kept, is_refused, "removing the last node that a bundle knows gives {removed:?}");
+        self.site.insist(async || client.record_addresses(all.clone()).await).await?;
+        Ok(())
     }
 
     async fn await_node(&self, id: NodeId, state: NodeState) -> Checked {

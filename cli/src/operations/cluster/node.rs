@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::{GetStatusResponse, ListNodesResponse, NodeInfo, NodeState, NodeStatus};
 
 use super::status::is_ready;
@@ -28,8 +29,9 @@ pub enum Change<'a> {
     Drain,
     /// Allows a drained node to lead Raft groups again.
     Undrain,
-    /// Removes the node from the cluster permanently.
-    Remove,
+    /// Removes the node from the cluster permanently. Unless that is forced, it is refused if a credential bundle knows
+    /// no other node.
+    Remove { is_forced: bool },
     /// Removes the node permanently, once the named replacement has received the data.
     ReplaceWith(&'a str),
 }
@@ -56,18 +58,26 @@ impl ChangedNode {
 /// must confirm a removal.
 pub async fn record(cx: &Context, node: &str, change: Change<'_>) -> Result<ChangedNode> {
     let client = &cx.client;
-    if matches!(change, Change::Remove | Change::ReplaceWith(_)) {
+    if matches!(change, Change::Remove { .. } | Change::ReplaceWith(_)) {
         cx.confirm(&format!("node {node} will be permanently removed from the cluster"), node)?;
     }
-    let node = match change {
-        Change::Add => client.add_node(node).await.during(format!("add node {node}"))?,
-        Change::Drain => client.drain_node(node).await.during(format!("drain node {node}"))?,
-        Change::Undrain => client.undrain_node(node).await.during(format!("undrain node {node}"))?,
-        Change::Remove => client.remove_node(node).await.during(format!("remove node {node}"))?,
+    let changed = match change {
+        Change::Add => client.add_node(node).await.during(format!("add node {node}")),
+        Change::Drain => client.drain_node(node).await.during(format!("drain node {node}")),
+        Change::Undrain => client.undrain_node(node).await.during(format!("undrain node {node}")),
+        Change::Remove { is_forced } => {
+            let removed = if is_forced { client.force_remove_node(node).await } else { client.remove_node(node).await };
+            removed.during(format!("remove node {node}"))
+        }
         Change::ReplaceWith(new) => {
-            client.replace_node(node, new).await.during(format!("replace node {node} with {new}"))?
+            client.replace_node(node, new).await.during(format!("replace node {node} with {new}"))
         }
     };
+    // Each refusal names its own remedy, and most are no matter of permissions.
+    let node = changed.map_err(|failure| match failure.code == ErrorCode::Forbidden.as_str() {
+        true => Failure { remedy: None, ..failure },
+        false => failure,
+    })?;
     Ok(ChangedNode { node, outcome: IN_BACKGROUND_NOTE })
 }
 

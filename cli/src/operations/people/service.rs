@@ -159,6 +159,7 @@ async fn run_creation_steps<'a>(
     user::pin_key(cx, &bundle.identity.public_card()).await?;
     let joined = register_and_join_rooms(cx, input, &mut bundle, file).await;
     joined.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
+    let signer = bundle.clone();
     if input.keeper.is_some() {
         let issued = match deployed {
             Some(deployed) => Box::pin(register_if_lost(client, &bundle, &deployed)).await.map(|()| deployed),
@@ -166,6 +167,9 @@ async fn run_creation_steps<'a>(
         };
         bundle = issued.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     }
+    // The keeper signs in, because the device of a deployed bundle may have been retired.
+    let recorded = bundle::record_addresses(client, &signer.identity, &bundle.nodes).await;
+    recorded.map_err(|failure| with_resume_remedy(failure.partly(), &signer, file, rescue))?;
 
     Ok(CreatedService { input, bundle, user_existed, forward_secret })
 }

@@ -54,9 +54,17 @@ pub enum NodeCommand {
     /// Permanently removes a node from the cluster
     ///
     /// The node transfers the leadership of its Raft groups to other nodes, leaves every group and is disconnected. The
-    /// command is refused unless a majority of the remaining nodes is reachable. The node's id is never used again.
+    /// command is refused unless a majority of the remaining nodes is reachable, and each credential bundle knows one of
+    /// them. The node's id is never used again.
     #[command(before_help = "Examples:\n  unibusctl node remove n3 --yes", after_help = "Next: unibusctl node list")]
-    Remove(NodeArgs),
+    Remove {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Remove the node even if a credential bundle knows no other node. Unless that bundle has the name of a load
+        /// balancer, no program can start with it until you run `service refresh`
+        #[arg(long)]
+        force: bool,
+    },
     /// Replaces a node, whether it is still running or has failed permanently, with a new node that is waiting to join
     ///
     /// The new node first copies the cluster's data. Then, in each Raft group, the new node becomes a voting member and

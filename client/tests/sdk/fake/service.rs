@@ -353,6 +353,13 @@ impl v1::device_service_server::DeviceService for Server {
         Ok(Response::new(v1::PublishDeviceListResponse { version: list.version, missing: vec![] }))
     }
 
+    async fn record_addresses(
+        &self,
+        _: Request<v1::RecordAddressesRequest>,
+    ) -> Result<Response<v1::RecordAddressesResponse>, Status> {
+        Ok(Response::new(v1::RecordAddressesResponse {}))
+    }
+
     async fn get_device_list(
         &self,
         _: Request<v1::GetDeviceListRequest>,

@@ -27,6 +27,7 @@ use crate::consumer;
 use crate::e2e::keyring;
 use crate::key::{self, Key, ordinal};
 use crate::meta::access_log;
+use crate::meta::addresses;
 use crate::meta::certificate;
 use crate::meta::grant;
 use crate::meta::invitation;
@@ -61,6 +62,7 @@ pub(crate) fn check_all_invariants(machine: &Machine) -> Result {
     access_log::check_invariants(rows)?;
     certificate::check_invariants(rows, was_closed)?;
     oldest_client::check_invariants(rows)?;
+    addresses::check_invariants(rows)?;
     quota::check_invariants(rows)?;
     check_each_row::<RoomRow>(rows, &[ordinal::ROOM], |key, room| match key {
         Key::Room(id) => check_room(rows, id, &room),

@@ -96,7 +96,7 @@ audited!(NodeAdd, |it| "node.add", {
 audited!(NodeDrain, |it| if it.draining { "node.drain" } else { "node.undrain" }, format!("node {}", it.node_id));
 audited!(NodeMove, |it| "node.move", format!("node {} to {} and {}", it.node_id, it.client_address, it.peer_address));
 audited!(NodeRekey, |it| "node.rekey", format!("node {}", it.node_id));
-audited!(NodeRemove, |it| "node.remove", format!("node {}", it.node_id));
+audited!(NodeRemove, |it| "node.remove", format!("node {}{}", it.node_id, if it.force { " forced" } else { "" }));
 audited!(SparesSet, |it| "node.spares", format_spares(&it.nodes));
 audited!(PolicySet, |it| "policy.plaintext", {
     let policy = it.policy.clone().unwrap_or_default();

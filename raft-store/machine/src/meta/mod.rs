@@ -1,6 +1,7 @@
 //! The cluster as a whole: its nodes, users, devices, grants and room directory. The group *meta* decides them.
 
 pub(crate) mod access_log;
+pub(crate) mod addresses;
 pub(crate) mod audit;
 pub(crate) mod certificate;
 pub(crate) mod cluster;

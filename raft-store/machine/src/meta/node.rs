@@ -11,6 +11,7 @@ use unibus_proto::row::{ClusterRow, NodeRow};
 use unibus_proto::v1::{NodeState, Reject};
 
 use crate::key::{Key, ordinal, range_of_kind};
+use crate::meta::addresses::check_bundles_know_another_node;
 use crate::meta::cluster::validate_node;
 use crate::meta::recovery::LOST_CHANGES_MAX;
 use crate::meta::user::require_admin_actor;
@@ -51,6 +52,7 @@ fn register_new_node(step: &mut Step<'_>, add: &NodeAdd) -> Result<CommandReply,
         )
     })?;
     if let Some(mut replaced) = replaced {
+        check_bundles_know_another_node(step.rows, &replaced, Some(node))?;
         replaced.replaced_by = node.node_id;
         store_node(step, NodeState::Removing, without_spares(replaced));
     }
@@ -165,6 +167,9 @@ pub(crate) fn remove_node(step: &mut Step<'_>, remove: NodeRemove) -> Result<Com
             let why = "every other node is drained, none could lead in its place; undrain or add one first";
             reject(ErrorCode::Forbidden, format!("remove node {}: {why}", remove.node_id))
         })?;
+        if !remove.force {
+            check_bundles_know_another_node(step.rows, &row, None)?;
+        }
         store_node(step, NodeState::Removing, without_spares(row));
         Ok(done())
     })

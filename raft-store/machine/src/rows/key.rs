@@ -89,6 +89,7 @@
 //! | 137 | LoggedInvitation: handle | `LoggedInvitation`: an open one | meta |
 //! | 138 | UnsealedEnd: key id | empty: an opening has ended the key or device without an entry in the log | meta |
 //! | 139 | ReducedKey: key id | empty: the key has lost a right that a certificate may state | meta |
+//! | 140 | Addresses: handle | `AddressesRow` | meta |
 //!
 //! Numbers are big-endian, so byte order is numeric order. A name stands last in its key, or before a zero
 //! byte, which no name contains.
@@ -281,6 +282,8 @@ pub enum Key<'a> {
     UnsealedEnd([u8; 16]),
     /// Marks a user key that has lost a right which its certificates may still state.
     ReducedKey([u8; 16]),
+    /// The node addresses in a user's newest credential bundle.
+    Addresses(&'a str),
 }
 
 /// The first byte of each kind of key.
@@ -372,6 +375,7 @@ pub mod ordinal {
     pub const LOGGED_INVITATION: u8 = 137;
     pub const UNSEALED_END: u8 = 138;
     pub const REDUCED_KEY: u8 = 139;
+    pub const ADDRESSES: u8 = 140;
 }
 
 impl<'a> Key<'a> {
@@ -404,6 +408,7 @@ impl<'a> Key<'a> {
             Self::LoggedInvitation(_) => ordinal::LOGGED_INVITATION,
             Self::UnsealedEnd(_) => ordinal::UNSEALED_END,
             Self::ReducedKey(_) => ordinal::REDUCED_KEY,
+            Self::Addresses(_) => ordinal::ADDRESSES,
             Self::EndedDevice(..) => ordinal::ENDED_DEVICE,
             Self::RoomCount(_) => ordinal::ROOM_COUNT,
             Self::Room(_) => ordinal::ROOM,
@@ -484,6 +489,7 @@ impl<'a> Key<'a> {
             | Self::Invitation(name)
             | Self::RoomCount(name)
             | Self::OlderClients(name)
+            | Self::Addresses(name)
             | Self::LoggedUser(name)
             | Self::LoggedInvitation(name)
             | Self::Subject(name)
@@ -601,6 +607,7 @@ impl<'a> Key<'a> {
             ordinal::LOGGED_INVITATION => Self::LoggedInvitation(rest.name()?),
             ordinal::UNSEALED_END => Self::UnsealedEnd(rest.array()?),
             ordinal::REDUCED_KEY => Self::ReducedKey(rest.array()?),
+            ordinal::ADDRESSES => Self::Addresses(rest.name()?),
             ordinal::ENDED_DEVICE => Self::EndedDevice(RoomId(rest.array()?), DeviceId(rest.array()?)),
             ordinal::ROOM_COUNT => Self::RoomCount(rest.name()?),
             ordinal::ROOM => Self::Room(RoomId(rest.array()?)),

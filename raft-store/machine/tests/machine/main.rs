@@ -5,6 +5,7 @@ mod common;
 
 mod access;
 mod access_log;
+mod addresses;
 mod audit;
 mod backlog;
 mod batch;
@@ -19,6 +20,7 @@ mod envelopes;
 mod files;
 mod filters;
 mod gaps;
+mod growth;
 mod id_window;
 mod ids;
 mod invitations;

@@ -9,8 +9,8 @@ use unibus_proto::id::GroupId;
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply as CommandReply;
 use unibus_proto::log::{
-    GrantChange, NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRemove, RoomActivate, RoomReserve, Tick, UserAdd,
-    UserChange,
+    AddressesPut, GrantChange, NodeAdd, NodeDrain, NodeGone, NodeMove, NodeRemove, RoomActivate, RoomReserve, Tick,
+    UserAdd, UserChange,
 };
 use unibus_proto::v1::{Grant, NodeState, UserRole, UserStatus};
 
@@ -30,7 +30,8 @@ enum Op {
     NodeAdd { request: u8, node: u64, replaces: u64, actor: usize },
     NodeDrain { request: u8, node: u64, draining: bool },
     NodeMove { request: u8, node: u64, host: u8 },
-    NodeRemove { request: u8, node: u64 },
+    NodeRemove { request: u8, node: u64, force: bool },
+    Addresses { user: usize, nodes: Vec<u64> },
     NodeGone { node: u64 },
     Tick { hours: u64 },
 }
@@ -63,7 +64,8 @@ fn op() -> impl Strategy<Value = Op> {
             draining
         }),
         (request.clone(), 0..9_u64, 0..3_u8).prop_map(|(request, node, host)| Op::NodeMove { request, node, host }),
-        (request, 0..9_u64).prop_map(|(request, node)| Op::NodeRemove { request, node }),
+        (request, 0..9_u64, any::<bool>()).prop_map(|(request, node, force)| Op::NodeRemove { request, node, force }),
+        (0..3_usize, prop::collection::vec(0..9_u64, 0..3)).prop_map(|(user, nodes)| Op::Addresses { user, nodes }),
         (0..9_u64).prop_map(|node| Op::NodeGone { node }),
         (0..30_u64).prop_map(|hours| Op::Tick { hours }),
     ]
@@ -133,11 +135,16 @@ fn command(op: &Op) -> Command {
             actor: "local".into(),
             origin: String::new(),
         }),
-        Op::NodeRemove { request, node } => Command::NodeRemove(NodeRemove {
+        Op::NodeRemove { request, node, force } => Command::NodeRemove(NodeRemove {
             request_id: vec![request; 16].into(),
             node_id: node,
             actor: "local".into(),
             origin: String::new(),
+            force,
+        }),
+        Op::Addresses { user, ref nodes } => Command::AddressesPut(AddressesPut {
+            user: USERS[user].into(),
+            addresses: nodes.iter().map(|node| common::planned_node(*node).client_address).collect(),
         }),
         Op::NodeGone { node } => Command::NodeGone(NodeGone { node_id: node }),
         Op::Tick { .. } => Command::Tick(Tick::default()),

@@ -45,7 +45,9 @@ pub async fn run(command: &NodeCommand, global: &Global, out: Output) -> Result<
             Ok(())
         }
         NodeCommand::Spares(args) => node_spares::run(client, args, out).await,
-        NodeCommand::Remove(args) => apply_node_change(cx, args, Change::Remove, out).await,
+        NodeCommand::Remove { node, force } => {
+            apply_node_change(cx, node, Change::Remove { is_forced: *force }, out).await
+        }
         NodeCommand::Replace { node, with } => apply_node_change(cx, node, Change::ReplaceWith(with), out).await,
     }
 }
@@ -89,7 +91,7 @@ async fn apply_node_change(cx: &Context, args: &NodeArgs, change: Change<'_>, ou
     let recorded = node::record(cx, &args.which, change).await?;
     let changed = if args.no_wait { recorded } else { node::wait(cx, recorded.node).await? };
     print_changed_node(&changed, out)?;
-    if matches!(change, Change::Remove | Change::ReplaceWith(_)) {
+    if matches!(change, Change::Remove { .. } | Change::ReplaceWith(_)) {
         out.notify(
             "note: a service cannot start once all addresses in its credential bundle are gone; update the bundles with \
              `unibusctl service refresh *.credentials`, and deploy them",

@@ -92,6 +92,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::LoggedInvitation("alice"), 137),
         (Key::UnsealedEnd([2; 16]), 138),
         (Key::ReducedKey([2; 16]), 139),
+        (Key::Addresses("alice"), 140),
     ]
 }
 

@@ -359,6 +359,7 @@ impl Story {
                 node_id: words.at(0).parse().unwrap(),
                 actor: words.get("by").unwrap_or("local").into(),
                 origin: String::new(),
+                force: false,
             }),
             "found" => Command::ClusterFound(ClusterFound {
                 handle: words.at(0).into(),

@@ -22,6 +22,7 @@ use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
+use crate::operations::people::bundle::record_addresses;
 use crate::operations::people::ending::follow_up_as;
 use crate::operations::people::root::{REPLACE_ROOT_ADVICE, remove_replaced_root, save_beside};
 use crate::operations::people::service::shares_certificate;
@@ -242,6 +243,8 @@ impl RootCreation<'_> {
             }
             return Err(failure.partly().remedy(again));
         }
+        let recorded = record_addresses(client, &bundle.identity, &bundle.nodes).await;
+        recorded.map_err(|failure| failure.partly().remedy(again))?;
         out.hint(format!("the root is the key of user {name}, in {file} (secret: it cannot be recovered)"));
         revoked.iter().for_each(|user| out.hint(format!("{user} has no access any more")));
         Ok(root)
