@@ -425,7 +425,6 @@ fn a_device_that_is_ahead_of_a_restore_goes_on_without_the_member_that_it_saw_re
     let home = lost.stop();
     home.list_hosts(1, SHARDS);
     home.ok("unibus-node restore saved --hosts cluster.toml --out again");
-    fs::copy(home.path().join("dev/admin.identity"), home.path().join("again/admin.identity")).unwrap();
     let dev = Dev::start_in(home, "again");
     dev.ok("unibusctl profile use dev-2");
 
@@ -807,6 +806,33 @@ fn a_rehearsed_restore_leaves_the_key_store_of_the_live_cluster_alone() {
 
     assert_eq!(drill.read("chat"), "secret", "the rehearsal begins with the device's keys");
     assert_eq!(live_store(), before);
+}
+
+#[test]
+fn a_rehearsal_rewrites_neither_the_backups_nor_the_credentials_of_the_live_cluster() {
+    let live = Dev::single();
+    live.ok("unibusctl service new web --keeper web.keeper && unibusctl service new plain");
+    live.ok("unibusctl backup create saved");
+    let home = live.stop();
+    home.list_hosts(1, SHARDS);
+    let advice = home.ok("unibus-node restore saved --hosts cluster.toml --out drill 2>&1");
+    assert!(advice.contains("`unibus-node dev --dir drill`"), "{advice}");
+    let drill = Dev::start_in(home, "drill");
+    drill.ok("unibusctl profile use dev-2");
+    let live_files = || drill.ok("cksum saved/*.backup saved/files/* web.* plain.*");
+    let before = live_files();
+
+    assert!(drill.fails("unibusctl backup create saved --keep 1 --yes", &[1]).contains("may be a rehearsal"));
+    for command in ["refresh web.credentials", "refresh web.keeper", "rotate web", "rotate web --out -", "rotate plain"]
+    {
+        let said = drill.fails(&format!("unibusctl service {command}"), &[2]);
+        assert!(said.contains("In a rehearsal, use a copy"), "{command}: {said}");
+    }
+    assert_eq!(live_files(), before);
+
+    drill.ok("unibusctl backup create own && unibusctl backup create own --keep 1");
+    drill.ok("cp -p web.credentials copy && unibusctl service refresh copy --yes && unibusctl service refresh copy");
+    drill.ok("UNIBUS_CREDENTIALS_FILE=copy unibusctl whoami");
 }
 
 #[test]

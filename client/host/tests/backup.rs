@@ -20,7 +20,8 @@ fn write(dir: &BackupDir, bytes: &[u8]) -> BackupFile {
 
 fn record(files: Vec<BackupFile>) -> BackupRecord {
     let source = BackupSource { cluster_id: vec![7; 16].into(), ..BackupSource::default() };
-    BackupRecord { source: Some(source), groups: vec![BackupGroup { files, ..BackupGroup::default() }] }
+    let groups = vec![BackupGroup { files, ..BackupGroup::default() }];
+    BackupRecord { source: Some(source), groups, ..BackupRecord::default() }
 }
 
 #[test]
@@ -82,7 +83,7 @@ fn the_newest_backup_is_found_by_its_time_and_not_by_its_name() {
     let names = ["1970-01-01T00-00-00.000Z", "renamed", "1970-01-01T00-00-00.002Z"];
     for (time_ms, name) in (0..).zip(names) {
         let source = Some(BackupSource { time_ms, ..BackupSource::default() });
-        backups.save(name, &BackupRecord { source, groups: Vec::new() }).unwrap();
+        backups.save(name, &BackupRecord { source, ..BackupRecord::default() }).unwrap();
     }
     fs::write(dir.path().join("database.backup"), "of the operator").unwrap();
     assert_eq!(backups.names().unwrap(), names);

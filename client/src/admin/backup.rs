@@ -53,8 +53,9 @@ impl Client {
         };
         let (requests, answers, watch) = self.core.wait(&self.core.target(Target::Any), attempt).await?;
         let platform = self.core.platform.clone();
-        let mut backup =
-            Backup { platform, record: BackupRecord::default(), requests, bytes_per_second: 0, answers, watch };
+        let authority_restored_ms = Some(platform.authority_restores().pop().unwrap_or(0));
+        let record = BackupRecord { authority_restored_ms, ..BackupRecord::default() };
+        let mut backup = Backup { platform, record, requests, bytes_per_second: 0, answers, watch };
         backup.read_record().await?;
         Ok(backup)
     }

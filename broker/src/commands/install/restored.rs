@@ -2,9 +2,12 @@
 //! the opening.
 
 use std::fs;
+use std::io;
 use std::path::Path;
 
-use unibus_host::files::{self, PUBLIC_MODE, Profile, rewrite};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject;
+use unibus_host::files::{self, CredentialBundle, PUBLIC_MODE, Profile, rewrite};
 use unibus_proto::restore::marked_in;
 
 use super::list_client_addresses;
@@ -39,13 +42,41 @@ pub(super) fn add_missing_profile(list: &HostList, out: &Path) -> Result<(), Str
     let ca = former.identity.with_file_name(format!("{name}.ca.crt"));
     let copied = fs::read(&source).and_then(|pem| rewrite(&ca, &pem, PUBLIC_MODE));
     copied.map_err(|error| format!("copy {} to {}: {error}", source.display(), ca.display()))?;
-    let profile = Profile::new(former.identity.clone(), ca, nodes);
+    let identity = former.identity.with_file_name(format!("{name}.identity"));
+    let linked = link_identity(&former.identity, &identity);
+    linked.map_err(|error| format!("link {} to {}: {error}", identity.display(), former.identity.display()))?;
+    let profile = Profile::new(identity, ca, nodes);
     profile.save(&files::profile_path(&config, &name)).map_err(|error| error.to_string())?;
     eprintln!(
         "added the profile {name}, with the identity of {former_name} and the new certificate authority. Unless this \
          is a rehearsal, select it: unibusctl profile use {name}"
     );
     Ok(())
+}
+
+/// Makes `link` a second name of the identity file `original` in the same folder, with its own copies of the files beside
+/// it. A root that is replaced in a rehearsal then stays unchanged for the live cluster.
+fn link_identity(original: &Path, link: &Path) -> io::Result<()> {
+    let target = Path::new(original.file_name().unwrap_or_default());
+    // An earlier rehearsal may have left the link.
+    if fs::read_link(link).ok().as_deref() != Some(target) {
+        std::os::unix::fs::symlink(target, link)?;
+    }
+    for path_beside in [files::root_path, files::trust_path, files::head_path] {
+        fs::remove_file(path_beside(link)).ok();
+        if path_beside(original).exists() {
+            fs::copy(path_beside(original), path_beside(link))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a restore has given the cluster another certificate authority than `bundle` has.
+pub(super) fn has_other_authority(bundle: &CredentialBundle, ctl: &Ctl) -> bool {
+    let last_restore = |pem: &[u8]| {
+        CertificateDer::pem_slice_iter(pem).flatten().filter_map(|authority| marked_in(&authority).pop()).max()
+    };
+    fs::read(&ctl.profile.ca).is_ok_and(|trusted| last_restore(&trusted) != last_restore(bundle.ca.as_bytes()))
 }
 
 /// Opens the closed cluster with `unibusctl trust open`, which asks the operator.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use unibus_client::e2e::Trust;
-use unibus_client::{Client, ErrorCode, Keeper, TokioPlatform, Unibus, is_keeper};
+use unibus_client::{Client, ErrorCode, Keeper, Platform as _, TokioPlatform, Unibus, is_keeper};
 use unibus_host::files::{CredentialBundle, FileError, Identity};
 use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
@@ -150,6 +150,27 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> R
     }
     bundle.trust = Some(trust.to_text());
     Ok(bundle)
+}
+
+/// Asks before the credentials in `file`, which trust the authority `ca`, are rewritten for a cluster that a restore has
+/// given another one. That cluster may be a rehearsal, and the file that of the live cluster.
+pub fn confirm_other_authority(cx: &Context, file: &Path, ca: &str) -> Result<()> {
+    let last_restore = |ca: &str| TokioPlatform::new(ca).authority_restores().pop();
+    if last_restore(ca) == last_restore(cx.credentials.ca()) {
+        return Ok(());
+    }
+    let consequence = format!(
+        "{} belongs to a cluster with another certificate authority, because of a restore without --ca, and will no \
+         longer work there. In a rehearsal, use a copy of the file",
+        file.display()
+    );
+    cx.confirm_loss(&consequence, "rewrite")
+}
+
+/// Tells the cluster that `addresses` are in the newest credential bundle of the user `identity`, so that it keeps the
+/// last of those nodes. Call it after saving the bundle to its file.
+pub async fn record_addresses(caller: &Client, identity: &Identity, addresses: &[String]) -> Result<()> {
+    client_of(caller, identity).record_addresses(addresses.to_vec()).await.during("record the bundle's addresses")
 }
 
 /// Warns about each of `rooms` that a service with the credentials `bundle` would not trust, and would therefore refuse

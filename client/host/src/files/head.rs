@@ -25,11 +25,11 @@ pub struct KnownHead {
 impl KnownHead {
     /// Saves the head beside an identity file, as `IDENTITY.access`. [`Identity::load`](super::Identity::load) reads it.
     pub fn save_beside(&self, identity: &Path) -> Result<(), FileError> {
-        replace_private_file(&path_beside(identity), &(serde_json::to_string(self).expect("plain data") + "\n"))
+        replace_private_file(&head_path(identity), &(serde_json::to_string(self).expect("plain data") + "\n"))
     }
 
     pub(super) fn load_beside(identity: &Path) -> Result<Option<Self>, FileError> {
-        let path = path_beside(identity);
+        let path = head_path(identity);
         if !path.exists() {
             return Ok(None);
         }
@@ -53,7 +53,8 @@ impl From<KnownHead> for KnownAccessHead {
     }
 }
 
-fn path_beside(identity: &Path) -> PathBuf {
+/// Returns the path of the file beside an identity that has its head of the access log.
+pub fn head_path(identity: &Path) -> PathBuf {
     let mut path = identity.as_os_str().to_owned();
     path.push(".access");
     path.into()

@@ -75,17 +75,22 @@ impl BackupDestination {
         Ok(Self::Pipe(BackupWriter::new(File::from(opened), "standard output", now_ms() / 1_000)))
     }
 
-    /// Fails if the destination folder holds backups of another cluster. It compares the folder's newest backup with
-    /// `record`, the description of the new one.
+    /// Fails if the destination folder holds backups of another cluster, which includes the one that a rehearsal was
+    /// restored from. It compares the folder's newest backup with `record`, the description of the new one.
     pub fn require_same_cluster(&self, record: &BackupRecord) -> Result<()> {
         let Self::Folder(Folder { backups, .. }) = self else { return Ok(()) };
         let Ok((_, newest)) = backups.load(None) else { return Ok(()) };
         let (found, expected) = (cluster_of(&newest), cluster_of(record));
-        if found == expected {
-            return Ok(());
+        if found != expected {
+            let why = format!("the folder holds backups of cluster {found}, expected backups of cluster {expected}");
+            return Err(Failure::local(why).remedy("name another folder"));
         }
-        let why = format!("the folder holds backups of cluster {found}, expected backups of cluster {expected}");
-        Err(Failure::local(why).remedy("name another folder"))
+        if !has_same_authority(&newest, record) {
+            let why = "the folder holds backups of a cluster with another certificate authority, because one of the two \
+                       was restored without --ca. That may be a rehearsal, so nothing was written or deleted";
+            return Err(Failure::local(why).remedy("name another folder, or move this one away"));
+        }
+        Ok(())
     }
 
     /// Returns whether the destination already has an intact file with the hash and length in `sum`. A file that is
@@ -145,6 +150,16 @@ impl BackupDestination {
             }
             Self::Pipe(writer) => writer.save(name, record),
         }
+    }
+}
+
+/// Returns whether two backups of one cluster id were taken under authorities of the same origin.
+fn has_same_authority(earlier: &BackupRecord, new: &BackupRecord) -> bool {
+    let restored_ms = new.authority_restored_ms();
+    match earlier.authority_restored_ms {
+        Some(earlier_ms) => earlier_ms == restored_ms,
+        // A backup of 0.4.0 does not say, but it cannot come from a restore that happened after it.
+        None => earlier.source.as_ref().is_none_or(|source| source.time_ms >= restored_ms),
     }
 }
 
@@ -215,5 +230,25 @@ impl Folder {
         let needed: BTreeSet<_> = files.map(|file| file.hash).collect();
         let lost = self.damaged.iter().filter(|(hash, damage)| needed.contains(*hash) && damage.path.exists());
         lost.map(|(_, damage)| damage.to_string()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use unibus_proto::v1::BackupSource;
+
+    use super::*;
+
+    fn record(time_ms: u64, authority_restored_ms: Option<u64>) -> BackupRecord {
+        let source = Some(BackupSource { time_ms, ..BackupSource::default() });
+        BackupRecord { source, authority_restored_ms, ..BackupRecord::default() }
+    }
+
+    #[test]
+    fn a_folder_of_an_earlier_release_goes_on_unless_the_cluster_was_restored_since() {
+        let earlier = record(50, None);
+        assert!(has_same_authority(&earlier, &record(90, Some(0))));
+        assert!(has_same_authority(&earlier, &record(90, Some(40))));
+        assert!(!has_same_authority(&earlier, &record(90, Some(60))));
     }
 }

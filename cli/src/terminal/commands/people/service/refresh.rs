@@ -3,13 +3,17 @@
 use std::path::Path;
 
 use serde_json::json;
+use unibus_client::is_keeper;
 use unibus_host::files::CredentialBundle;
 
-use crate::base::exit::{Exit, Result};
+use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::Output;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
-use crate::operations::people::bundle::{client_of, file_failure, is_unfinished, renewed, trust_of, warn_of_refusals};
+use crate::operations::people::bundle::{
+    client_of, confirm_other_authority, file_failure, is_unfinished, record_addresses, renewed, trust_of,
+    warn_of_refusals,
+};
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
 
@@ -38,6 +42,7 @@ pub async fn run(cx: &Context, args: &ServiceRefreshArgs, out: Output) -> Result
 }
 
 async fn refresh_file(cx: &Context, path: &Path, earlier: CredentialBundle, out: Output) -> Result<()> {
+    confirm_other_authority(cx, path, &earlier.ca)?;
     let mut bundle = renewed(cx, earlier.identity.clone(), vec![trust_of(&earlier)?]).await?;
     if is_unfinished(&earlier) {
         bundle.trust = None;
@@ -45,6 +50,10 @@ async fn refresh_file(cx: &Context, path: &Path, earlier: CredentialBundle, out:
     let service = client_of(&cx.client, &bundle.identity);
     let rooms = service.list_rooms(None).await.during("list its rooms")?;
     bundle.replace(path).map_err(file_failure)?;
+    // No program starts from a keeper.
+    if !is_keeper(&bundle.identity) {
+        record_addresses(&cx.client, &bundle.identity, &bundle.nodes).await.map_err(Failure::partly)?;
+    }
 
     if let Some(root) = bundle.identity.root().filter(|root| Some(*root) != earlier.identity.root()) {
         out.notify(format!("note: {} now has the root {root}", path.display()));

@@ -1,5 +1,6 @@
 //! The command `service rotate`, which replaces the secret of a service or an agent.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
@@ -80,6 +81,7 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
         return retire_earlier_secrets(cx, keeper, out).await;
     }
 
+    confirm_other_authorities(cx, args, &target, &keeper_file)?;
     let rotation = Rotation { cx, args, out, user, keeper_file, old_identity: earlier, target };
     let keeper = match keeper {
         Some(keeper) => keeper,
@@ -93,6 +95,29 @@ pub async fn run(cx: &Context, args: &ServiceRotateArgs, out: Output) -> Result<
         let remedy = failure.remedy.as_ref().map_or(again.clone(), |first| format!("{first}; {again}"));
         failure.partly().remedy(remedy)
     })
+}
+
+/// Asks before the rotation rewrites a file of a cluster with another certificate authority.
+fn confirm_other_authorities(
+    cx: &Context,
+    args: &ServiceRotateArgs,
+    target: &SecretDestination,
+    keeper_file: &Path,
+) -> Result<()> {
+    let confirm_bundle = |path: &Path| match CredentialBundle::load(path) {
+        Ok(earlier) => bundle::confirm_other_authority(cx, path, &earlier.ca),
+        // The file is new.
+        Err(_) => Ok(()),
+    };
+    match target {
+        SecretDestination::Print => {}
+        SecretDestination::Bundle(path) => confirm_bundle(path)?,
+        SecretDestination::Identity(path) => {
+            let profile = ProfileStore::of_user()?.load(args.name.as_str())?;
+            bundle::confirm_other_authority(cx, path, &fs::read_to_string(profile.ca).unwrap_or_default())?;
+        }
+    }
+    confirm_bundle(keeper_file)
 }
 
 fn require_usable_keeper(keeper: &CredentialBundle, path: &Path, user: &User) -> Result<()> {
@@ -225,6 +250,10 @@ impl Rotation<'_> {
         let was_dead =
             overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
         self.save_new_secret(&bundle)?;
+        // A profile has its own addresses, which follow the nodes.
+        if !matches!(self.target, SecretDestination::Identity(_)) {
+            bundle::record_addresses(client, &bundle.identity, &bundle.nodes).await?;
+        }
         let service = bundle::bus_of(client, &bundle)?;
         let rooms = service.client().list_rooms(None).await.during("list its rooms")?;
         Box::pin(self.warn_about_rooms(&bundle, &rooms)).await;
