@@ -227,6 +227,34 @@ fn a_rehearsal_never_replaces_the_bundle_of_the_live_cluster() {
 }
 
 #[test]
+fn a_root_that_is_replaced_in_a_rehearsal_stays_for_the_live_cluster() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl backup create saved && mv nodes.bundle live.bundle");
+    let live_files = "cksum ann.identity ann.root lost/recovery.credentials";
+    site.restore("&& cp -p lost/recovery.credentials plan");
+    let before = site.home.ok(live_files);
+    site.home.ok(&format!("{INSTALL} --yes"));
+    site.home.ok("UNIBUS_CREDENTIALS_FILE=plan/recovery.credentials unibusctl whoami");
+
+    site.home.ok("unibusctl --profile ann-restored trust init --replace --yes");
+
+    assert_eq!(site.home.ok(live_files), before);
+    site.home.ok("unibusctl --profile ann-restored pub cards after");
+}
+
+#[test]
+fn install_writes_no_bundle_from_a_plan_that_it_could_not_compare() {
+    let mut site = Site::install();
+    site.node = None;
+    site.home.ok("rm nodes.bundle");
+
+    let said = site.home.fails(&format!("{INSTALL} --yes"), &[1]);
+
+    assert!(said.contains("may be an outdated copy") && said.contains("add --cluster-is-down"), "{said}");
+    site.home.ok(&format!("test ! -e nodes.bundle && {INSTALL} --cluster-is-down && test -s nodes.bundle"));
+}
+
+#[test]
 fn a_device_that_returns_after_the_opening_repeats_its_own_removal() {
     let mut site = Site::install();
     let bob = site.add_person("bob");

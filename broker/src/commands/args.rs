@@ -107,6 +107,10 @@ pub struct Install {
     /// the command stops there. Deploy it, and repeat the command, which then waits for the nodes and finishes
     #[arg(long, value_name = "FILE")]
     pub bundle: Option<PathBuf>,
+    /// Write the bundle although the cluster does not answer. The plan cannot be compared with the cluster then, so make
+    /// sure that it is the newest copy
+    #[arg(long, requires = "bundle")]
+    pub cluster_is_down: bool,
     /// Add and move nodes, open a restored or recovered cluster, and create a missing root, without asking for confirmation
     #[arg(long)]
     pub yes: bool,

@@ -44,8 +44,7 @@ pub(super) fn run(args: &PlanArgs) -> Result<(), String> {
 }
 
 /// Brings an existing plan up to date with its cluster, and returns that cluster if it answers. Without an answer, only
-/// `--cluster-is-down` allows a bundle, because an outdated copy of the plan would bring back removed nodes and retired
-/// keys.
+/// `--cluster-is-down` allows a bundle.
 fn compare_with_cluster(args: &PlanArgs) -> Result<Option<(Ctl, ClusterView)>, String> {
     let cluster = match Ctl::for_plan(&args.out) {
         Ok(ctl) => ctl.follow_cluster()?.map(|view| (ctl, view)),
@@ -55,13 +54,9 @@ fn compare_with_cluster(args: &PlanArgs) -> Result<Option<(Ctl, ClusterView)>, S
         }
     };
     match &args.bundle {
-        Some(bundle) if cluster.is_none() && !args.cluster_is_down => Err(format!(
-            "--bundle {}: the plan in {} may be an outdated copy, because it could not be compared with its cluster; \
-             nothing was changed. Run this command where an admin's profile reaches the cluster. If the cluster is down \
-             or has not started yet, and this is its newest plan, add --cluster-is-down",
-            bundle.display(),
-            args.out.display()
-        )),
+        Some(bundle) if cluster.is_none() && !args.cluster_is_down => {
+            Err(write_bundle::describe_uncompared_plan(bundle, &args.out))
+        }
         _ => Ok(cluster),
     }
 }
