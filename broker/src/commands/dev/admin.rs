@@ -10,7 +10,7 @@ use unibus_proto::v1::{DeviceKind, User};
 use unibus_raft_store::env::{Clock, Rng};
 
 use super::child::Child;
-use crate::commands::admin_add;
+use crate::commands::{admin_add, ctl};
 use crate::env::{SystemClock, SystemRng};
 
 const ADMIN_HANDLE: &str = "admin";
@@ -56,7 +56,6 @@ pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) ->
         Some(user) => user,
         None => add_admin_user(first, &path, handle.clone()).await?,
     };
-    let note = stale_identity_warning(&path, &user.user_key);
 
     let nodes: Vec<String> = children.iter().map(|child| child.file.listen.client.clone()).collect();
     let ca = first.folder.join(&first.file.tls.client_ca);
@@ -64,8 +63,11 @@ pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) ->
     let (profile_name, old) = choose_profile(&config, dir)
         .ok_or("write a profile: too many profiles with names that begin with \"dev\" exist already; remove some")?;
     // The user may have replaced the admin's identity there.
-    let identity = old.map(|old| old.identity).filter(|path| !is_new && path.exists()).unwrap_or(path);
-    let note = note.filter(|_| identity.starts_with(dir));
+    let identity = old.map(|old| old.identity).filter(|path| !is_new && path.exists()).unwrap_or(path.clone());
+    if !identity.exists() {
+        copy_identity_from_profile(&config, &user.user_key, &identity)?;
+    }
+    let note = stale_identity_warning(&path, &user.user_key).filter(|_| identity.starts_with(dir));
     let profile_path = files::profile_path(&config, &profile_name);
     Profile::new(identity.clone(), ca.clone(), nodes.clone()).save(&profile_path).map_err(|error| error.to_string())?;
     let current = fs::read_to_string(config.join("current")).unwrap_or_default();
@@ -101,6 +103,17 @@ fn load_or_create_identity(path: &Path, handle: Handle) -> Result<Identity, Stri
     Ok(identity)
 }
 
+/// Copies the identity with `user_key` to `path`, if a profile has it. The directory that `restore` writes has no identity,
+/// but the profile of the former cluster still names one.
+fn copy_identity_from_profile(config: &Path, user_key: &[u8], path: &Path) -> Result<(), String> {
+    let has_key = |file: &PathBuf| Identity::load(file).is_ok_and(|identity| identity.user_key.as_bytes() == user_key);
+    let mut identities = ctl::load_profiles(config).into_iter().map(|(_, profile)| profile.identity);
+    let Some(source) = identities.find(has_key) else { return Ok(()) };
+    fs::copy(&source, path).map_err(|error| format!("copy {} to {}: {error}", source.display(), path.display()))?;
+    eprintln!("copied the admin's identity from {}", source.display());
+    Ok(())
+}
+
 /// Returns a warning if the identity file at `path` is missing or no longer holds `user_key`. A file with a passphrase
 /// is not checked.
 fn stale_identity_warning(path: &Path, user_key: &[u8]) -> Option<String> {
@@ -110,8 +123,8 @@ fn stale_identity_warning(path: &Path, user_key: &[u8]) -> Option<String> {
         _ => return None,
     };
     Some(format!(
-        "{} {why}; create a profile for the admin's current identity file with `unibusctl profile add`, or add \
-         another admin with `unibus-node admin add`",
+        "{} {why}; copy the admin's current identity file there and start `dev` again, or add another \
+         admin with `unibus-node admin add`",
         path.display()
     ))
 }
