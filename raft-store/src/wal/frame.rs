@@ -24,7 +24,8 @@ use crate::types::{LeaderId, LogId, Vote, log_id};
 const MAGIC: u32 = u32::from_le_bytes(*b"UBWL");
 /// Version of the WAL's frame format.
 const VERSION: u16 = 1;
-/// Frames start at multiples of this many bytes, so that a disk sector with synced bytes is never rewritten.
+/// Frames start at multiples of this many bytes, so that a sector of this size with synced bytes is never rewritten. A
+/// disk with larger physical sectors must keep the rest of a sector intact if the power fails during a write.
 pub const ALIGN: u64 = 512;
 /// Size of a disk block, the smallest unit that a real or virtual disk writes. To write part of a block, the disk may
 /// have to read the rest first, which can make a large write several times slower.
