@@ -22,7 +22,7 @@ fn replace(node: &str, with: &str) -> ReplaceNodeRequest {
 }
 
 fn remove(node: &str) -> RemoveNodeRequest {
-    RemoveNodeRequest { request_id: unique(16), node: node.into() }
+    RemoveNodeRequest { request_id: unique(16), node: node.into(), force: false }
 }
 
 async fn listed(service: &TestService, node: u64) -> Option<NodeInfo> {
@@ -277,7 +277,7 @@ fn only_admins_change_nodes() {
             ErrorCode::Forbidden
         );
         let last = service.remove_node(&Caller::Local, remove("n1")).await.unwrap_err();
-        assert!(last.message.contains("last node"), "{last}");
+        assert!(last.message.starts_with("remove n1: ") && last.message.contains("last node"), "{last}");
         let last = service.drain_node(&Caller::Local, unique(16), "1", true).await.unwrap_err();
         assert!(last.message.contains("no other node"), "{last}");
     });

@@ -21,6 +21,7 @@ const LIST_CHANGE_ATTEMPTS_MAX: u32 = 10;
 
 unary!(devices_publish, "DeviceService/PublishDeviceList", v1::PublishDeviceListRequest, v1::PublishDeviceListResponse);
 unary!(read devices_get, "DeviceService/GetDeviceList", v1::GetDeviceListRequest, v1::GetDeviceListResponse);
+unary!(addresses_record, "DeviceService/RecordAddresses", v1::RecordAddressesRequest, v1::RecordAddressesResponse);
 
 /// The change of a user that the caller has just made. It counts even if a node hides it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,6 +54,14 @@ impl Client {
     ) -> Result<v1::PublishDeviceListResponse, Error> {
         let request = v1::PublishDeviceListRequest { request_id: self.request_id(), device_list: Some(list), bundles };
         self.core.devices_publish(&self.core.target(Target::Any), request).await
+    }
+
+    /// Tells the cluster the node addresses in the caller's newest credential bundle. It then refuses to remove the last
+    /// of those nodes.
+    #[doc(hidden)]
+    pub async fn record_addresses(&self, addresses: Vec<String>) -> Result<(), Error> {
+        let request = v1::RecordAddressesRequest { addresses };
+        self.core.addresses_record(&self.core.target(Target::Any), request).await.map(drop)
     }
 
     /// Adds a device to the caller's list. Needs the user key; `device` comes from [`Identity::add_device`].
@@ -176,7 +185,8 @@ impl Client {
         loop {
             let (newest, mut list, bundles) = self.own_devices().await?;
             // An ended device would stay listed as live if its bundle were missing.
-            if !list.bundle_hashes.iter().all(|hash| bundles.iter().any(|bundle| *hash == bundle.payload_hash()[..])) {
+            let shown: Vec<[u8; 32]> = bundles.iter().map(Signed::payload_hash).collect();
+            if !list.bundle_hashes.iter().all(|hash| shown.iter().any(|shown| *hash == shown[..])) {
                 return Err(node_lie_error(format!(
                     "the node has left out a device that the list of {} names",
                     list.user
@@ -195,7 +205,8 @@ impl Client {
                 }
                 Ok(published) => {
                     let mut bundles = [bundles, fresh].concat();
-                    bundles.retain(|bundle| list.bundle_hashes.iter().any(|hash| *hash == bundle.payload_hash()[..]));
+                    bundles
+                        .retain(|bundle| list.bundle_hashes.contains(&Bytes::copy_from_slice(&bundle.payload_hash())));
                     return self.journal_own_devices(signed, bundles).await.map(|()| published);
                 }
                 failed => return failed,

@@ -6,7 +6,7 @@
 //!
 //! - `changes` compares the list with the plan and the cluster, and updates the plan;
 //! - `hosts` is the part that needs ssh, with the scripts of `data_dir`;
-//! - `wait` limits and explains every wait;
+//! - `wait` limits and explains every wait, and `readiness` says what the nodes are waited for;
 //! - `first_admin` has the steps of a new cluster, and `restored` those after a restore or a recovery.
 #![allow(clippy::disallowed_methods)] // A tool for operators: files and time.
 
@@ -14,6 +14,7 @@ mod changes;
 mod data_dir;
 mod first_admin;
 mod hosts;
+mod readiness;
 mod restored;
 mod wait;
 
@@ -28,6 +29,7 @@ use unibus_proto::reason::Reason;
 use self::changes::Changes;
 pub(super) use self::first_admin::{ROOT_FILE, ROOT_UNFINISHED_FILE};
 use self::hosts::Hosts;
+use self::readiness::{describe_unready_nodes, wait_until_running, wait_until_safe_to_restart};
 use self::wait::wait;
 use super::args::Install;
 use super::ctl::{ClusterView, Completion, Ctl, PARTIAL_EXIT_CODE};
@@ -81,7 +83,8 @@ fn install(args: &Install, left: &mut Vec<String>) -> Result<(), String> {
     let holders = view.iter().flat_map(|view| &view.members).filter(|member| member.keeps_its_name());
     let spares_from = holders.map(|member| (member.name.clone(), member.spares_from)).collect();
     let packing = PackOptions { admin, spares_from, ..PackOptions::default() };
-    let Some(mut editions) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
+    let is_plan_current = is_first || view.is_some() || args.cluster_is_down;
+    let Some(mut editions) = deploy(args, &mut hosts, &packing, is_plan_current)? else { return Ok(()) };
     hosts.restart_unready_nodes()?;
     let view = wait_for_cluster(&ctl, &hosts, args, left)?;
     hosts.withdraw_permission_to_form()?;
@@ -96,24 +99,28 @@ fn install(args: &Install, left: &mut Vec<String>) -> Result<(), String> {
     changes.update_plan(&list, out)?;
     ctl.register_spares(&view)?;
     if changes.move_nodes(&ctl, &hosts)? {
-        let Some(renewed) = deploy(args, &mut hosts, &packing)? else { return Ok(()) };
+        let Some(renewed) = deploy(args, &mut hosts, &packing, true)? else { return Ok(()) };
         editions = renewed;
     }
     changes.add_nodes(&ctl, &hosts)?;
 
-    let view = wait_until_ready(&ctl, &hosts, &editions)?;
+    let view = wait_until_running(&ctl, &hosts, &editions)?;
     if !ctl.register_spares(&view)? {
         eprintln!("note: no spares were registered; to let nodes heal a lost disk, run `unibusctl node spares`");
     }
-    hosts.restart_for_new_settings(|| wait_until_ready(&ctl, &hosts, &editions).map(drop))?;
-    left.extend(refresh_root_bundle(&ctl, &view, out).err());
+    hosts.restart_for_new_settings(|name| wait_until_safe_to_restart(&ctl, &hosts, name))?;
+    let view = wait_until_running(&ctl, &hosts, &editions)?;
+    left.extend(refresh_root_bundle(&ctl, &view, args).err());
     hosts.report_unreached()?;
     if is_first {
         first_admin::finish(&ctl, out)?;
     } else if view.lacks_root || out.join(ROOT_UNFINISHED_FILE).exists() {
         complete_access_log(&ctl, args, left)?;
     }
-    println!("{} of {} nodes are ready", editions.len(), list.cluster.node.len());
+    let unready = Vec::from_iter(describe_unready_nodes(&view.statuses, &editions));
+    let ready = editions.len() - unready.len();
+    left.extend(unready);
+    println!("{ready} of {} nodes are ready", list.cluster.node.len());
     Ok(())
 }
 
@@ -158,19 +165,26 @@ fn complete_access_log(ctl: &Ctl, args: &Install, left: &mut Vec<String>) -> Res
 /// Gives the root's credential bundle the cluster's addresses and authorities, if the plan has that file and it lacks
 /// them. The file is needed when all else is lost, and nothing would show before then that it has become useless.
 /// The error is the step that remains.
-fn refresh_root_bundle(ctl: &Ctl, view: &ClusterView, out: &Path) -> Result<(), String> {
-    let file = out.join(ROOT_FILE);
-    let is_current = |bundle: CredentialBundle| {
+fn refresh_root_bundle(ctl: &Ctl, view: &ClusterView, args: &Install) -> Result<(), String> {
+    let file = args.out.join(ROOT_FILE);
+    let bundle = CredentialBundle::load(&file);
+    let is_current = |bundle: &CredentialBundle| {
         let mut nodes = view.members.iter().filter(|member| member.is_present());
         nodes.all(|node| bundle.nodes.contains(&node.client_address))
             && fs::read_to_string(&ctl.profile.ca).is_ok_and(|trusted| trusted.trim() == bundle.ca.trim())
     };
-    if !file.exists() || CredentialBundle::load(&file).is_ok_and(is_current) {
+    if !file.exists() || bundle.as_ref().is_ok_and(is_current) {
         return Ok(());
     }
 
     let file = file.to_string_lossy();
-    ctl.run_unconfirmed(&["service", "refresh", &file]).map_err(|why| {
+    let command = ["service", "refresh", &file];
+    // The command asks before it rewrites a bundle from before a restore with new authorities.
+    let refreshed = match bundle.is_ok_and(|bundle| restored::has_other_authority(&bundle, ctl)) {
+        true => ctl.run_in_terminal(&command, args.yes).map(drop),
+        false => ctl.run_unconfirmed(&command).map(drop),
+    };
+    refreshed.map_err(|why| {
         format!(
             "refresh the root's bundle: {why}\nonce that is mended, run `unibusctl service refresh {file}`. If the \
              root was replaced, put the new root's bundle there"
@@ -181,7 +195,15 @@ fn refresh_root_bundle(ctl: &Ctl, view: &ClusterView, out: &Path) -> Result<(), 
 }
 
 /// Writes the plan's current bundles, and returns their editions. Returns `None` if the operator must now deploy one.
-fn deploy(args: &Install, hosts: &mut Hosts, packing: &PackOptions) -> Result<Option<Editions>, String> {
+///
+/// Over ssh, the plan was compared with the hosts' bundles. A file is written only if `is_plan_current`, that is, if the
+/// cluster or the operator has said so.
+fn deploy(
+    args: &Install,
+    hosts: &mut Hosts,
+    packing: &PackOptions,
+    is_plan_current: bool,
+) -> Result<Option<Editions>, String> {
     let Some(path) = &args.bundle else { return hosts.deploy(&args.out, packing).map(Some) };
     let bundle = pack(&args.out, packing)?;
     let edition = edition_of(&bundle);
@@ -189,6 +211,9 @@ fn deploy(args: &Install, hosts: &mut Hosts, packing: &PackOptions) -> Result<Op
         return Ok(Some(bundle.names().into_iter().map(|name| (name.to_owned(), edition.clone())).collect()));
     }
 
+    if !is_plan_current {
+        return Err(write_bundle::describe_uncompared_plan(path, &args.out));
+    }
     plan::replace_file(path, bundle.to_line().as_bytes()).map_err(|error| error.to_string())?;
     warn_if_exposed(path);
     println!("wrote {}, which is secret", path.display());
@@ -233,28 +258,4 @@ fn wait_for_cluster(ctl: &Ctl, hosts: &Hosts, args: &Install, left: &mut Vec<Str
         Ok(Err(why)) => ctl.find_refusal().map(describe_refusal).map(Err).ok_or(why),
         Err(stays_closed) => Ok(Err(stays_closed)),
     })?
-}
-
-/// Waits until each node in `editions` is ready, and runs from that edition. Unless a host was left out, the cluster
-/// must also report no problem.
-fn wait_until_ready(ctl: &Ctl, hosts: &Hosts, editions: &Editions) -> Result<ClusterView, String> {
-    wait(hosts, "the nodes", || {
-        let view = ctl.view()?;
-        for (name, edition) in editions {
-            let found = view.statuses.iter().find(|node| node.name == *name && node.reachable);
-            let node = found.ok_or_else(|| format!("{name} does not answer; its log says why"))?;
-            if let Some(why) = node.not_ready.first() {
-                return Err(format!("{name} is not ready: {why}"));
-            }
-            if node.bundle_edition.as_ref().is_some_and(|loaded| loaded != edition) {
-                return Err(format!("{name} has not loaded the new bundle"));
-            }
-        }
-        if !hosts.are_all_reached() {
-            return Ok(view);
-        }
-        // An earlier run may have ended while a node was joining.
-        ctl.require_complete_membership()?;
-        view.problems.first().cloned().map_or(Ok(view), Err)
-    })
 }

@@ -7,15 +7,17 @@ use bytes::Bytes;
 use unibus_host::input::address;
 use unibus_machine::{is_superseded, spare_holder};
 use unibus_proto::code::ErrorCode;
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::id::{GroupId, NodeId};
-use unibus_proto::log::{NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};
+use unibus_proto::log::{AddressesPut, NodeAdd, NodeDrain, NodeMove, NodeRemove, PlannedNode, proposal::Command};
 use unibus_proto::row::NodeRow;
 use unibus_proto::v1::{
-    AddNodeRequest, ListNodesResponse, MoveNodeRequest, NodeInfo, NodeState, RemoveNodeRequest, ReplaceNodeRequest,
+    AddNodeRequest, ListNodesResponse, MoveNodeRequest, NodeInfo, NodeState, RecordAddressesRequest, RemoveNodeRequest,
+    ReplaceNodeRequest,
 };
 use unibus_raft_store::env::{Env, sleep};
 
-use crate::cluster::members::decide::{has_live_majority, join};
+use crate::cluster::members::decide::has_live_majority;
 use crate::cluster::members::{has_left, id_of, state};
 use crate::cluster::peer::exchange::SILENCE_MAX;
 use crate::service::permit::AdminPermit;
@@ -111,8 +113,26 @@ impl<E: Env> Service<E> {
             node_id,
             actor: admin.actor(),
             origin: self.audit_origin(admin),
+            // Older nodes would drop the field, and remember another hash of the command.
+            force: request.force && self.shards().feature_level() >= FEATURE_LEVEL,
         };
         self.propose_node_change(Command::NodeRemove(remove), node_id).await
+    }
+
+    /// Records which of the cluster's nodes the caller's newest credential bundle knows.
+    pub async fn record_addresses(&self, caller: &Caller, request: RecordAddressesRequest) -> Outcome<()> {
+        let (user, _) = caller.user()?;
+        self.shards().barrier(GroupId::META).await?;
+        if self.shards().served_level() < FEATURE_LEVEL {
+            let message =
+                format!("record addresses: the cluster is below feature level {FEATURE_LEVEL}; upgrade all nodes");
+            return Err(Failure::new(ErrorCode::VersionSkew, message));
+        }
+
+        let members = self.node_rows().into_iter().filter(is_staying).filter_map(|row| row.node);
+        let addresses = members.map(|node| node.client_address).filter(|address| request.addresses.contains(address));
+        let put = AddressesPut { user: user.to_string(), addresses: addresses.collect() };
+        self.shards().propose(GroupId::META, Command::AddressesPut(put)).await.map(drop)
     }
 
     async fn admit_node(
@@ -137,12 +157,17 @@ impl<E: Env> Service<E> {
     }
 
     async fn propose_node_change(&self, command: Command, node: u64) -> Outcome<NodeInfo> {
-        // The audit log hashes the state machine's refusals, so their remedies cannot change there.
-        let with_current_remedy = |failure: Failure| Failure {
-            message: failure.message.replace("unibus-node plan --add", "unibus-node install"),
-            ..failure
+        // The audit log hashes the state machine's refusals, so their remedies and their ids cannot change there.
+        let reword = |failure: Failure| {
+            let name = self.shards().name_of(NodeId(node));
+            let message = failure
+                .message
+                .replace("unibus-node plan --add", "unibus-node install")
+                .replace(&format!("node {node}:"), &format!("{name}:"))
+                .replace(&format!("node {node} "), &format!("{name} "));
+            Failure { message, ..failure }
         };
-        self.shards().propose_and_see(GroupId::META, command).await.map_err(with_current_remedy)?;
+        self.shards().propose_and_see(GroupId::META, command).await.map_err(reword)?;
         let row = self.node_rows().into_iter().find(|row| id_of(row) == NodeId(node));
         Ok(row.map(|row| self.node_info(row)).unwrap_or_default())
     }
@@ -150,19 +175,19 @@ impl<E: Env> Service<E> {
     /// Fails if the nodes that would remain without `leaving` have no live majority. The reconciler would never carry
     /// out such a removal.
     fn check_quorum_without(&self, leaving: NodeId) -> Outcome<()> {
-        let stays =
-            |row: &&NodeRow| matches!(state(row), NodeState::Voter | NodeState::Draining) && id_of(row) != leaving;
+        let stays = |row: &&NodeRow| is_staying(row) && id_of(row) != leaving;
         let after: BTreeSet<NodeId> = self.node_rows().iter().filter(stays).map(id_of).collect();
         let alive = |node: &NodeId| *node == self.node() || self.shards().peers().is_reachable(*node);
         let alive: BTreeSet<NodeId> = after.iter().copied().filter(alive).collect();
         if after.is_empty() || has_live_majority(&after, &alive) {
             return Ok(());
         }
+        let names = self.shards().names();
+        let leaving = names.of(leaving);
         Err(Failure::forbidden(format!(
-            "remove node {leaving}: the nodes {} would remain, but only {} of them are reachable, and a majority is \
-             needed; start the nodes that are down first, or use `unibusctl node replace` to replace node {leaving} \
-             instead",
-            join(&after),
+            "remove {leaving}: {} would remain, but only {} of them are reachable, and a majority is needed; start the \
+             nodes that are down first, or use `unibusctl node replace` to replace {leaving} instead",
+            names.join(&after),
             alive.len()
         )))
     }
@@ -257,6 +282,10 @@ impl<E: Env> Service<E> {
             _ => votes,
         }
     }
+}
+
+fn is_staying(row: &NodeRow) -> bool {
+    matches!(state(row), NodeState::Voter | NodeState::Draining)
 }
 
 fn matches_name_or_id(node: &PlannedNode, wanted: &str) -> bool {
