@@ -40,7 +40,6 @@ pub(super) fn select_node_config_path(bundle: &Path, name: Option<&str>) -> Resu
     if bundle.exists() && !bundle.is_file() {
         return Err(failed("found a folder or a pipe, expected a regular file".into()));
     }
-    config::check_file_size(bundle).map_err(|error| failed(error.to_string()))?;
     let content = Bundle::load(bundle).map_err(|error| failed(error.to_string()))?;
     if let Some(exposure) = Exposure::of(bundle).filter(Exposure::is_refused) {
         return Err(format!("--bundle {exposure}"));

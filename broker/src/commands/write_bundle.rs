@@ -10,7 +10,6 @@ use unibus_proto::id::ClusterId;
 use super::ctl::Ctl;
 use crate::env::SystemRng;
 use crate::setup::bundle::{self, Bundle};
-use crate::setup::config::check_file_size;
 use crate::setup::plan::{self, Ledger, PackOptions};
 
 /// The origin of the keys and certificate authorities of a bundle that is about to be written.
@@ -64,6 +63,18 @@ fn describe_other_authority(path: &Path, restore: &str) -> String {
     )
 }
 
+/// Returns the refusal to write the bundle at `path` from the plan in `out`, whose cluster has not answered. An outdated
+/// copy of a plan would bring back removed nodes and retired keys.
+pub(super) fn describe_uncompared_plan(path: &Path, out: &Path) -> String {
+    format!(
+        "--bundle {}: the plan in {} may be an outdated copy, because it could not be compared with its cluster; no \
+         bundle was written. Run this command where an admin's profile reaches the cluster. If the cluster is down or has \
+         not started yet, and this is its newest plan, add --cluster-is-down",
+        path.display(),
+        out.display()
+    )
+}
+
 /// Checks that the cluster of `lost_plan` does not answer, because its nodes still need the bundle at `path` if it does.
 fn check_cluster_not_running(path: &Path, lost_plan: &Path) -> Result<(), String> {
     if Ctl::for_plan(lost_plan).and_then(|ctl| ctl.view()).is_err() {
@@ -88,9 +99,7 @@ fn check_file_replaceable(path: &Path, out: &Path, cluster: Option<ClusterId>) -
     }
     let Ok(found) = fs::metadata(path) else { return Ok(()) };
     // No node starts from a damaged bundle, and its error advises writing it again.
-    let is_replaceable = |cluster| {
-        check_file_size(path).is_ok() && (bundle::cluster_id(path) == Some(cluster) || bundle::is_damaged(path))
-    };
+    let is_replaceable = |cluster| bundle::cluster_id(path) == Some(cluster) || bundle::is_damaged(path);
     if !found.is_file() || (found.len() > 0 && !cluster.is_some_and(is_replaceable)) {
         return refused("it exists and is not a node bundle of this cluster; choose another file, or remove this one");
     }

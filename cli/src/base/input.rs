@@ -1,9 +1,7 @@
 //! Size limits for input, which turn an endless stream into an error, and checks for common mistakes in input.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
-
+use unibus_host::input::bounded::describe_exceeded_limit;
+pub use unibus_host::input::bounded::{read_at_most, read_file};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::limits::{BODY_BYTES_MAX, STATE_VALUE_BYTES_MAX};
 
@@ -49,28 +47,6 @@ impl SizeLimit {
     }
 }
 
-/// Reads `source` to its end. Fails with [`io::ErrorKind::FileTooLarge`] if it has more than `bytes_max` bytes, which
-/// should be a multiple of 1 KiB.
-pub fn read_at_most(source: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
-    read_into(Vec::new(), source, bytes_max)
-}
-
-/// Like [`read_at_most`], for the file at `path`, which may be a device or a pipe.
-pub fn read_file(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let file = File::open(path)?;
-    // A buffer that grows would leave copies of a secret in memory.
-    let size = file.metadata()?.len().min(bytes_max as u64) as usize;
-    read_into(Vec::with_capacity(size + 1), file, bytes_max)
-}
-
-fn read_into(mut bytes: Vec<u8>, source: impl Read, bytes_max: usize) -> io::Result<Vec<u8>> {
-    // One byte more than fits reveals that the input is too large.
-    if source.take(bytes_max as u64 + 1).read_to_end(&mut bytes)? > bytes_max {
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, describe_exceeded_limit("input", bytes_max)));
-    }
-    Ok(bytes)
-}
-
 /// Returns the `NAME` part if the argument `key` has the form `NAME=VALUE`. Trailing `=` signs, as in base64 padding,
 /// do not count as the separator.
 pub fn assigned_name(key: &str) -> Option<&str> {
@@ -89,11 +65,4 @@ pub fn without_line_endings(mut value: &[u8]) -> &[u8] {
 pub fn has_stray_newline(value: &[u8]) -> bool {
     let line = without_line_endings(value);
     line.len() < value.len() && !line.contains(&b'\n') && std::str::from_utf8(line).is_ok()
-}
-
-fn describe_exceeded_limit(noun: &str, bytes_max: usize) -> String {
-    match bytes_max % (1 << 20) {
-        0 => format!("the {noun} exceeds the {} MiB limit", bytes_max >> 20),
-        _ => format!("the {noun} exceeds the {} KiB limit", bytes_max >> 10),
-    }
 }

@@ -12,17 +12,17 @@ mod rewrite;
 mod root;
 mod sealed;
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use zeroize::Zeroizing;
 
-use crate::input::text;
+use crate::input::{bounded, text};
 pub use credentials::{CredentialBundle, holds_secret};
 pub use exposure::{Exposure, check_secret, is_own_group, on_exposure, warn_if_exposed};
-pub use head::KnownHead;
+pub use head::{KnownHead, head_path};
 pub use identity::Identity;
 pub use invitation::InvitationToken;
 pub use predecessor::predecessors_key;
@@ -33,8 +33,9 @@ use unibus_proto::signed::sha256;
 
 const CARD_FORMAT: &str = "unibus.public.v1";
 const PROFILE_FORMAT: &str = "unibus.profile.v1";
-/// Maximum number of bytes that are read from an identity, card or profile. No valid file is larger.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of a credential bundle, and of each file that holds a part of one: an identity, a card, a profile, a
+/// trust file or a certificate authority.
+pub const CREDENTIAL_BYTES_MAX: usize = 16 << 20;
 
 /// Formats a path for an error message. If the "path" contains credentials, because a program passed a file's content
 /// by mistake, a description replaces it.
@@ -196,14 +197,20 @@ fn sibling_path(identity: &Path, ending: &str) -> PathBuf {
     }
 }
 
+/// Reads a credential bundle or one of its parts as text, in any encoding that editors commonly save.
+///
+/// # Errors
+/// Fails if the file cannot be read, is not text, or exceeds [`CREDENTIAL_BYTES_MAX`].
+pub fn read_credential_text(path: &Path) -> io::Result<Zeroizing<String>> {
+    Ok(text::decode(&Zeroizing::new(bounded::read_file(path, CREDENTIAL_BYTES_MAX)?))?)
+}
+
 fn read_text_file(path: &Path, secret: bool) -> Result<Zeroizing<String>, FileError> {
     let fail = |error| FileError::Io { path: path.into(), error };
-    let file = File::open(path).map_err(fail)?;
+    let bytes = Zeroizing::new(bounded::read_file(path, CREDENTIAL_BYTES_MAX).map_err(fail)?);
     if secret {
         check_secret(path)?;
     }
-    let mut bytes = Zeroizing::new(Vec::new());
-    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(fail)?;
     text::decode(&bytes).map_err(|error| FileError::Malformed { path: path.into(), problem: error.to_string() })
 }
 

@@ -4,31 +4,18 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::fs::File;
-use std::io::{self, Read};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
+use unibus_host::files::CREDENTIAL_BYTES_MAX;
+use unibus_host::input::bounded::read_at_most;
 use zeroize::Zeroizing;
 
-/// Maximum size in bytes of a credential bundle or of one of its parts. The limit stops a source that never ends.
-const CREDENTIAL_BYTES_MAX: u64 = 16 << 20;
-/// Initial capacity of the buffer for a secret. A usual bundle fits, so the buffer is not reallocated and leaves no
-/// copy behind.
-const SECRET_BUFFER_BYTES: usize = 64 << 10;
 /// Interval at which to check whether the command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Reads a file or a pipe to its end.
-pub(super) fn read_all(from: impl Read) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut bytes = Zeroizing::new(Vec::with_capacity(SECRET_BUFFER_BYTES));
-    if from.take(CREDENTIAL_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > CREDENTIAL_BYTES_MAX {
-        return Err(io::Error::other(format!("the content exceeds the {} MiB limit", CREDENTIAL_BYTES_MAX >> 20)));
-    }
-    Ok(bytes)
-}
 
 /// Runs a command and returns its standard output, or the reason for its failure.
 ///
@@ -60,7 +47,7 @@ pub(super) fn run_and_capture_output(mut command: Command, timeout: Duration) ->
 fn wait_for_output(child: &mut Child, timeout: Duration) -> Result<(ExitStatus, Zeroizing<Vec<u8>>), String> {
     let stdout = child.stdout.take().expect("it is piped");
     let (sender, receiver) = mpsc::channel();
-    std::thread::spawn(move || sender.send(read_all(stdout)).ok());
+    std::thread::spawn(move || sender.send(read_at_most(stdout, CREDENTIAL_BYTES_MAX).map(Zeroizing::new)).ok());
 
     let started = Instant::now();
     let mut printed = None;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -11,10 +11,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use unibus_host::files::{
-    CredentialBundle, FileError, Identity, Profile, check_secret, config_dir, data_dir, holds_secret, profile_path,
-    warn_if_exposed,
+    CREDENTIAL_BYTES_MAX, CredentialBundle, FileError, Identity, Profile, check_secret, config_dir, data_dir,
+    holds_secret, profile_path, read_credential_text, warn_if_exposed,
 };
-use unibus_host::input::text;
+use unibus_host::input::{bounded, text};
 use zeroize::Zeroizing;
 
 use super::{Credentials, CredentialsError, Profiles, command, parts};
@@ -234,7 +234,7 @@ impl Environment {
         let identity =
             self.open_identity(&profile.identity, &show, |ask| Identity::load_with(&profile.identity, ask))?;
         let ca_source = format!("certificate authority file {}", profile.ca.display());
-        let ca = fs::read(&profile.ca).and_then(|bytes| Ok(text::decode(&bytes)?));
+        let ca = read_credential_text(&profile.ca);
         let ca = ca.map_err(|error| CredentialsError::new(format!("{ca_source}: {error}"), parts::CA_REMEDY))?;
         let given_root = if self.has_identity() { None } else { self.read_setting(TRUST_ROOT_VARIABLE)? };
         let identity = match given_root {
@@ -436,11 +436,10 @@ fn read_setting_file(variable: &str, path: &Path, is_secret: bool) -> Result<Set
         let remedy = "check the path, and that the file is mounted and readable for the user of this program";
         CredentialsError::new(format!("{source}: {error}"), remedy)
     };
-    let file = File::open(path).map_err(unreadable)?;
+    let bytes = Zeroizing::new(bounded::read_file(path, CREDENTIAL_BYTES_MAX).map_err(unreadable)?);
     if is_secret && let Err(FileError::Mode { mode, .. }) = check_secret(path) {
         let message = format!("{source}: mode {mode:o} lets every user read the secret keys in it");
         return Err(CredentialsError::new(message, format!("chmod 600 {}", path.display())));
     }
-    let bytes = command::read_all(file).map_err(unreadable)?;
     decode_setting(source, Some(path.into()), &bytes)
 }

@@ -1,17 +1,15 @@
 //! Parses and validates the public parts of credentials, whatever their source: the certificate authority, the node
 //! addresses, the trust file and the root of trust.
 
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use unibus_host::files::{Root, trust_path};
-use unibus_host::input::{address, text};
+use unibus_host::files::{Root, read_credential_text, trust_path};
+use unibus_host::input::address;
 
 use super::CredentialsError;
-use super::command::read_all;
 use crate::e2e::Trust;
 
 pub(super) const CA_REMEDY: &str =
@@ -56,7 +54,7 @@ pub(super) fn parse_trust(source: &str, text: &str) -> Result<Trust, Credentials
 pub(super) fn trust_beside(identity: &Path) -> Result<Trust, CredentialsError> {
     let path = trust_path(identity);
     let source = path.display().to_string();
-    match File::open(&path).and_then(read_all).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+    match read_credential_text(&path) {
         Ok(text) => parse_trust(&source, &text),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Trust::default()),
         Err(error) => Err(CredentialsError::new(format!("{source}: {error}"), TRUST_REMEDY)),

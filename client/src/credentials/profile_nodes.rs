@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use unibus_host::files::{PUBLIC_MODE, rewrite};
+use unibus_host::files::{PUBLIC_MODE, read_credential_text, rewrite};
 
 use crate::{Client, ClientConfig};
 
@@ -39,7 +39,7 @@ impl ProfileNodes {
     /// Combines the addresses `written` in the file `profile` with those that were learnt for that profile. A damaged
     /// file of learnt addresses is ignored.
     pub fn of(profile: &Path, written: &[String]) -> Self {
-        let text = fs::read_to_string(learnt_path(profile)).unwrap_or_default();
+        let text = read_credential_text(&learnt_path(profile)).unwrap_or_default();
         let learnt = serde_json::from_str(&text).ok();
         let learnt = learnt.filter(|it: &LearntNodesFile| it.format == LEARNT_NODES_FORMAT && it.written == written);
         Self { profile: profile.into(), written: written.into(), learnt: learnt.unwrap_or_default() }

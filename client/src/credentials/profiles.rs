@@ -4,8 +4,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use unibus_host::files::{holds_secret, profile_path};
-use unibus_host::input::text;
+use unibus_host::files::{holds_secret, profile_path, read_credential_text};
 
 /// The profile that `unibus-node dev` creates.
 const DEFAULT_PROFILE: &str = "dev";
@@ -96,7 +95,7 @@ impl Profiles {
     /// The name that `unibusctl profile use` recorded.
     pub fn current(&self) -> io::Result<Option<String>> {
         let path = self.current_path();
-        match fs::read(&path).and_then(|bytes| Ok(text::decode(&bytes)?)) {
+        match read_credential_text(&path) {
             Ok(text) => Ok(Some(text.trim().to_owned()).filter(|name| !name.is_empty())),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(add_path_to_error(&path, &error)),

@@ -15,7 +15,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tower::ServiceExt as _;
-use unibus_host::input::text;
+use unibus_host::files::read_credential_text;
 use unibus_macros::compiled_once;
 use unibus_proto::limits::REQUESTS_PER_CONNECTION_MAX;
 
@@ -74,8 +74,7 @@ impl TokioPlatform {
 
     /// Like [`new`](Self::new), but reads the certificate authority from a PEM file.
     pub fn from_ca_file(path: &Path) -> Result<Self, Error> {
-        let read = || Ok::<_, std::io::Error>(text::decode(&std::fs::read(path)?)?);
-        let pem = read().map_err(|error| {
+        let pem = read_credential_text(path).map_err(|error| {
             let message = format!(
                 "cannot read the certificate authority file {}: {error}; use the cluster's client CA \
                          certificate (client-ca.crt)",

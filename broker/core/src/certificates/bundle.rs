@@ -13,7 +13,7 @@ use std::{fs, io};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use unibus_host::files::holds_secret;
-use unibus_host::input::text;
+use unibus_host::input::{bounded, text};
 use unibus_proto::id::ClusterId;
 use unibus_proto::signed::sha256;
 use zeroize::{Zeroize, Zeroizing};
@@ -21,6 +21,9 @@ use zeroize::{Zeroize, Zeroizing};
 /// Relative path of the file that lists all nodes, both in the folder that `unibus-node plan` writes and in a node
 /// bundle.
 pub const LEDGER: &str = "ca/nodes.toml";
+/// Maximum size of a configuration file, a bundle, a key, a token or a file of certificates. The bundle of the largest
+/// plan is less than a tenth of it.
+const FILE_BYTES_MAX: usize = 4 << 20;
 /// The prefix that bundles of all format versions share.
 const ANY_VERSION_PREFIX: &str = "unibus.nodes.";
 const V1_PREFIX: &str = "unibus.nodes.v1.";
@@ -108,7 +111,27 @@ pub fn is_damaged(path: &Path) -> bool {
 }
 
 fn read_text(path: &Path) -> io::Result<Zeroizing<String>> {
-    Ok(text::decode(&Zeroizing::new(fs::read(path)?))?)
+    Ok(text::decode(&read_real_file(path)?)?)
+}
+
+/// Reads a file that is not within a bundle. Fails beyond the size limit, also if the file is a device or a pipe.
+pub(super) fn read_real_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    let read = bounded::read_file(path, FILE_BYTES_MAX).map(Zeroizing::new);
+    read.map_err(|error| if error.kind() == io::ErrorKind::FileTooLarge { too_large() } else { error })
+}
+
+/// Fails if the file at `path`, or the bundle that contains it, exceeds the size limit. Any other fault is left to the
+/// code that reads the file.
+pub fn check_file_size(path: &Path) -> io::Result<()> {
+    match fs::metadata(on_disk(path)) {
+        Ok(found) if found.len() > FILE_BYTES_MAX as u64 => Err(too_large()),
+        _ => Ok(()),
+    }
+}
+
+fn too_large() -> io::Error {
+    let exceeded = bounded::describe_exceeded_limit("file", FILE_BYTES_MAX);
+    io::Error::new(io::ErrorKind::FileTooLarge, format!("{exceeded}; check that the path names the right file"))
 }
 
 /// Returns the bundle file that contains `path`, such as `nodes.bundle` for `nodes.bundle/n1/peer.key`; `None` for an
@@ -122,9 +145,9 @@ pub fn on_disk(path: &Path) -> &Path {
     containing(path).unwrap_or(path)
 }
 
-/// Reads a file from a folder or from a bundle.
+/// Reads a file from a folder or from a bundle. Fails beyond the size limit.
 pub fn read(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
-    let Some(file) = containing(path) else { return fs::read(path).map(Zeroizing::new) };
+    let Some(file) = containing(path) else { return read_real_file(path) };
     let bundle = Bundle::load(file)?;
     match path.strip_prefix(file).ok().and_then(|inner| bundle.0.get(inner)) {
         Some(content) => Ok(Zeroizing::new(content.as_bytes().to_vec())),

@@ -152,7 +152,7 @@ impl CertificateSource {
     /// Returns a hash of the contents of all certificate and key files, for detecting changes. Follows symbolic links.
     #[doc(hidden)]
     pub fn fingerprint(&self) -> [u8; 32] {
-        let hash = |path: PathBuf| sha256(&Zeroizing::new(fs::read(bundle::on_disk(&path)).unwrap_or_default()));
+        let hash = |path: PathBuf| sha256(&bundle::read_real_file(bundle::on_disk(&path)).unwrap_or_default());
         sha256(&self.paths().map(hash).concat())
     }
 }

@@ -23,7 +23,6 @@ use unibus_raft_store::RaftTiming;
 use super::error::ConfigError;
 use super::fields::keys_of;
 use super::keys::{Override, parse};
-use super::size::{check_file_size, read_limited};
 use super::store::StoreSection;
 
 /// The keys of `node.toml`; `[]` marks a list of tables.
@@ -280,7 +279,7 @@ pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError
     let admin_files = [file.admin.token_file.clone(), file.admin.client_ca.clone()].into_iter().flatten();
     for name in file.tls.all().into_iter().chain(admin_files) {
         let named = path.parent().unwrap_or(Path::new("")).join(name);
-        check_file_size(&named).map_err(|cause| ConfigError::Read { path: named.clone(), cause })?;
+        bundle::check_file_size(&named).map_err(|cause| ConfigError::Read { path: named.clone(), cause })?;
     }
     // A bundle cannot hold the data, so a relative directory is beside it. `resolve` refuses one that begins with ~.
     if let Some(bundle) = bundle::containing(path).filter(|_| !file.data_dir.starts_with("~")) {
@@ -292,7 +291,7 @@ pub fn load(path: &Path, overrides: &[Override]) -> Result<NodeFile, ConfigError
 
 /// Reads a text file in any encoding that editors commonly save.
 pub fn read_text(path: &Path) -> Result<zeroize::Zeroizing<String>, ConfigError> {
-    let read = || Ok(text::decode(&read_limited(path)?)?);
+    let read = || Ok(text::decode(&bundle::read(path)?)?);
     read().map_err(|cause| ConfigError::Read { path: path.into(), cause })
 }
 

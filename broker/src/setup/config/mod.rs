@@ -8,7 +8,6 @@ mod file;
 mod keys;
 mod overrides;
 mod shared;
-mod size;
 mod store;
 
 pub use effective::effective;
@@ -21,7 +20,6 @@ pub use file::{
 pub use keys::{Override, parse};
 pub use overrides::{ENV_PREFIX, env_overrides, own_overrides};
 pub(crate) use shared::{SHARED_KEYS, SharedSettings, with_values};
-pub use size::check_file_size;
 pub use store::StoreSection;
 pub use unibus_broker_core::certificates::files::TlsFiles;
 pub use unibus_broker_core::service::Quota;

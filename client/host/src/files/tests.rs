@@ -164,3 +164,20 @@ fn each_identity_file_has_its_own_trust_file() {
         assert_eq!(trust_path(Path::new(identity)), Path::new(trust));
     }
 }
+
+#[test]
+fn a_file_is_read_whole_or_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("alice.identity");
+    identity().save(&path).unwrap();
+    let text = fs::read_to_string(&path).unwrap();
+    let pad_to = |size: usize| fs::write(&path, " ".repeat(size - text.len()) + &text).unwrap();
+
+    pad_to(CREDENTIAL_BYTES_MAX);
+    assert_eq!(Identity::load(&path).unwrap().device_id(), identity().device_id());
+
+    pad_to(CREDENTIAL_BYTES_MAX + 1);
+    for error in [Identity::load(&path).unwrap_err(), Profile::load(Path::new("/dev/zero")).unwrap_err()] {
+        assert!(error.to_string().ends_with("exceeds the 16 MiB limit"), "{error}");
+    }
+}
