@@ -12,8 +12,8 @@ use unibus_proto::id::{ProducerId, RoomId};
 use unibus_proto::row::MessageIdRow;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::delivery::Entry;
 use unibus_proto::v1::{RoomCopy, RoomRole, SavedId};
+use unibus_sim::records::fetch_singles;
 
 use super::rooms::settings;
 use crate::route::{Keeping, Protection, User};
@@ -105,9 +105,8 @@ impl World {
         let mut hashes = Vec::new();
         for room in [original, &copy] {
             let ack = admin.publisher(room.as_str()).await?.send(Message::new("last").header("order", "17")).await?;
-            let stored = admin.client().fetch(room, ack.sequence.0, 1).await?.deliveries.pop().and_then(|it| it.entry);
-            let Some(Entry::Message(message)) = stored else { continue };
-            hashes.extend(message.headers.into_iter().filter(|header| header.name == "order"));
+            let stored = fetch_singles(admin.client(), room, ack.sequence.0..ack.sequence.0 + 1).await?;
+            hashes.extend(stored.iter().filter_map(|message| message.header("order")).map(str::to_owned));
         }
         ensure!(
             Kept,
