@@ -78,6 +78,8 @@ struct ServiceInner<E: Env> {
     forwarded_sign_in_permits: Semaphore,
     tokens: Mutex<TokenCache>,
     brief_pages: BriefPages,
+    /// The index of the room that has gained a member last.
+    roster_index: Mutex<unibus_machine::RosterIndex>,
     journals: Mutex<Journals>,
     counters: Arc<Counters>,
     started: InstantOf<E>,
@@ -110,11 +112,16 @@ impl<E: Env> Service<E> {
 
     /// Like [`new`](Self::new). `holds_feature_level` must be known before the first status goes to a peer.
     pub(crate) fn start(parts: ServiceParts<E>, holds_feature_level: bool) -> Self {
-        let nodes = parts.nodes.iter().map(|node| NodeId(node.node_id));
-        let peers = Peers::connect(&parts.env, parts.identity, nodes);
+        let peers = Peers::connect(&parts.env, parts.identity, &parts.nodes);
         let (groups, counters) = (parts.store.groups().collect(), Arc::<Counters>::default());
-        let shards =
-            Shards::start(parts.env.clone(), parts.identity.node, groups, peers.clone(), Arc::clone(&counters));
+        let shards = Shards::start(
+            parts.env.clone(),
+            parts.identity.node,
+            parts.nodes.clone(),
+            groups,
+            peers.clone(),
+            Arc::clone(&counters),
+        );
         let registry = Arc::new(Registry::new(parts.store.waits().clone()));
         fanout::start(&shards, &registry);
         let (env, identity) = (parts.env.clone(), parts.identity);
@@ -129,6 +136,7 @@ impl<E: Env> Service<E> {
                 forwarded_sign_in_permits: Semaphore::new(sign_in::FORWARDED_SIGN_INS_MAX),
                 tokens: Mutex::default(),
                 brief_pages: BriefPages::default(),
+                roster_index: Mutex::default(),
                 journals: Mutex::default(),
                 counters,
                 started: now::<E>(),
@@ -259,8 +267,8 @@ impl<E: Env> Service<E> {
     }
 
     fn draining_failure(&self) -> Failure {
-        let node = self.node();
-        let why = self.inner.parts.members.removed().unwrap_or_else(|| format!("node {node} is shutting down"));
+        let stopping = || format!("{} is shutting down", self.shards().name_of(self.node()));
+        let why = self.inner.parts.members.removed().unwrap_or_else(stopping);
         Failure::new(ErrorCode::Draining, format!("{why}; use another node"))
     }
 
