@@ -204,11 +204,11 @@ impl<E: Env> GroupPeers<E> {
     }
 
     /// Records that this node is asking `peer` for a vote, or has granted one to `peer`. Also suppresses pre-votes long
-    /// enough for that election to finish.
-    fn record_vote_request(&self, peer: NodeId, request: &VoteRequest<TypeConfig<E>>) {
+    /// enough for that election to finish. A leadership transfer does not count as an election.
+    fn record_vote_request(&self, peer: NodeId, term: u64, is_transfer: bool) {
         self.elections.suppress_pre_votes(self.transport.allowance(peer));
-        if request.leadership_transfer_from.is_none() {
-            self.elections.record_election(request.vote.leader_id.term);
+        if !is_transfer {
+            self.elections.record_election(term);
         }
     }
 
@@ -331,7 +331,7 @@ impl<E: Env> RaftNetworkV2<TypeConfig<E>> for Client<E> {
         _option: RPCOption,
     ) -> RpcResult<E, VoteResponse<TypeConfig<E>>> {
         self.peers.elections.reject_outdated_candidate(rpc.last_log_id).map_err(unreachable_error)?;
-        self.peers.record_vote_request(self.peer, &rpc);
+        self.peers.record_vote_request(self.peer, rpc.vote.leader_id.term, rpc.leadership_transfer_from.is_some());
         let response = self.call(Request::Vote(message::encode_vote_request(&rpc))).await?;
         message::decode_vote_response(response).map_err(unreachable_error)
     }

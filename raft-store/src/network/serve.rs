@@ -323,7 +323,8 @@ async fn handle_control_request<E: Env>(
             }
             let answer = raft.vote(request.clone()).await;
             if answer.as_ref().is_ok_and(|answer| answer.vote_granted) {
-                group.peers.record_vote_request(admission.peer, &request);
+                // The decoded request has lost the mark of a transfer if this node has already learnt of the new term.
+                group.peers.record_vote_request(admission.peer, request.vote.leader_id.term, vote.leadership_transfer);
             }
             answer.map_or_else(error_response, |answer| {
                 success_response(Response::Vote(encode_vote_response::<E>(&answer)))
