@@ -58,8 +58,8 @@ impl<E: Env> Service<E> {
         }
         let busy = |_| {
             let why = format!(
-                "node {} is already sending {CONCURRENT_BACKUPS_MAX} backups, which is its limit; use another node",
-                self.node()
+                "{} is already sending {CONCURRENT_BACKUPS_MAX} backups, which is its limit; use another node",
+                self.shards().name_of(self.node())
             );
             Failure::new(ErrorCode::Overloaded, why).after(Duration::from_secs(1))
         };
@@ -174,7 +174,7 @@ impl<E: Env> Service<E> {
             time_ms,
             shards: cluster.shards,
             segment_bytes: agreed.map_or(0, |agreed| agreed.segment_bytes),
-            node: self.name_of(self.node()),
+            node: self.shards().name_of(self.node()),
             version: self.inner.parts.version.clone(),
             feature_level: cluster.feature_level.min(FEATURE_LEVEL),
         }
