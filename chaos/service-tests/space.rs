@@ -430,11 +430,9 @@ fn a_full_node_that_has_fallen_behind_gets_rid_of_deleted_messages() {
             for number in (1_921..2_304).step_by(16) {
                 publish_large(&alice, &room, number, 16).await.expect("stored");
             }
-            // The second time takes what the node has freed of its log meanwhile.
-            for _ in 0..2 {
-                cluster.hosts.disks().next().expect("a node").fill(Some(26 << 20));
-                sleep::<SimEnv>(Duration::from_secs(20)).await;
-            }
+            // The reading stays below the reserve, whatever the node frees of its log.
+            leave(&cluster, 1, Some(26 << 20));
+            sleep::<SimEnv>(Duration::from_secs(2)).await;
             cluster.firewall.heal(NodeId(1));
             sleep::<SimEnv>(Duration::from_secs(10)).await;
             let applied = |node| cluster.service(node).shards().group(shard_of(&room)).unwrap().applied_index();
@@ -444,7 +442,12 @@ fn a_full_node_that_has_fallen_behind_gets_rid_of_deleted_messages() {
             // The others take two snapshots, each after up to 15 s.
             sleep::<SimEnv>(Duration::from_secs(30)).await;
 
-            eventually("it is ready", || cluster.nodes[0].not_ready().is_empty()).await;
+            let disk = cluster.hosts.disks().next().expect("a node");
+            let is_segment = |path: &Path| path.extension().is_some_and(|it| it == "segment");
+            let segment_files = || disk.file_sizes().iter().filter(|(path, _)| is_segment(path)).count();
+            eventually("it has caught up", || applied(1) == applied(2)).await;
+            eventually("a few of its 60 segment files are left", || segment_files() < 10).await;
+            leave(&cluster, 1, None);
             until_stored(&cluster, &alice, &room, 2_305).await;
         });
     }
