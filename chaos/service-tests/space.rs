@@ -412,7 +412,7 @@ fn a_room_that_is_bounded_makes_room_on_the_only_full_disk() {
 #[test]
 fn a_full_node_that_has_fallen_behind_gets_rid_of_deleted_messages() {
     // With rare snapshots, the leader's log still has the messages that the node has missed.
-    for snapshot_log_bytes in [1 << 20, 16 << 20] {
+    for snapshot_log_bytes in [1 << 20, 24 << 20] {
         simulate(async move {
             let cluster = Cluster::start_with(3, |store| {
                 small_files(store);
