@@ -163,12 +163,13 @@ func (k *Keys) namerFrom(ctx context.Context, room string, answer *v1.GetNamingK
 		n.readableUntil = time.Now().Add(time.Duration(min(answer.ReadableIdsMs, dayMs)) * time.Millisecond)
 	}
 
-	if ring == nil {
-		if r.current(n.user).role >= memberRole {
-			return nil, nil
-		}
+	// A reader writes only as a guest, and its key must not change once a member has made the room's.
+	if r.current(n.user).role < memberRole {
 		n.macs = newMACs(k.guestNamingKey(room))
 		return n, nil
+	}
+	if ring == nil {
+		return nil, nil
 	}
 
 	n.macs = newMACs(derive(ring.secret, "names"))

@@ -97,10 +97,10 @@ impl Keyrings {
         let mut puts = 0;
         while puts < KEYRING_STORE_ATTEMPTS_MAX {
             let answer = self.fetch_naming_keyring(room).await?;
-            if answer.keyring.is_some() && !self.is_member(&rooms[room]) {
+            if answer.keyring.is_some() && !self.is_writing_member(&rooms[room]) {
                 self.verifier.read_roster(rooms, room).await?;
             }
-            if !self.is_member(&rooms[room]) {
+            if !self.is_writing_member(&rooms[room]) {
                 let info = [&b"names"[..], &self.client.cluster_id().0, &room.0];
                 let key = derive_secret(&identity.guest_secret()[..], &info);
                 return Ok(self.describe_naming_key(&rooms[room], &key, None, &answer));
@@ -136,8 +136,10 @@ impl Keyrings {
         self.client.naming_keyring(GetNamingKeyRequest { room: Some(RoomKey::from(room).wire()) }).await
     }
 
-    fn is_member(&self, roster: &Roster) -> bool {
-        roster.role_and_key_at(self.client.identity().handle.as_str(), u64::MAX).is_some()
+    /// Returns whether the user writes as a member. A reader writes only as a guest, and cannot make the room's key.
+    fn is_writing_member(&self, roster: &Roster) -> bool {
+        let standing = roster.role_and_key_at(self.client.identity().handle.as_str(), u64::MAX);
+        standing.is_some_and(|(role, _)| role >= RoomRole::Member)
     }
 
     fn describe_naming_key(
