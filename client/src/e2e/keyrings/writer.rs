@@ -120,13 +120,23 @@ impl Keyrings {
         room: RoomId,
         writer: &Arc<WritingKeyring>,
     ) -> Result<(), Error> {
-        let (seen, ended) =
-            self.verifier.read(|records| Ok((rosters::load_anchor(records, room)?, load_ended_keys(records)?))).await?;
-        self.verifier.exchange_loaded_ends(ended).await?;
-        if (seen.is_some() && seen != writer.anchor) || !self.is_up_to_date(writer) {
+        if self.are_readers_outdated(room, writer.anchor, writer.known_end_changes).await? {
             self.writers.retire(room, writer);
         }
         Ok(())
+    }
+
+    /// Returns whether this device has learnt of a removal or of the end of a key since it verified a room's readers.
+    async fn are_readers_outdated(
+        &self,
+        room: RoomId,
+        anchor: Option<[u8; 32]>,
+        known_end_changes: u64,
+    ) -> Result<bool, Error> {
+        let (seen, ended) =
+            self.verifier.read(|records| Ok((rosters::load_anchor(records, room)?, load_ended_keys(records)?))).await?;
+        self.verifier.exchange_loaded_ends(ended).await?;
+        Ok((seen.is_some() && seen != anchor) || known_end_changes != self.client.core.ends.lock().changes())
     }
 
     /// Returns the keyring with which to encrypt the next messages of a room, and stores a new one on the nodes if
@@ -160,13 +170,7 @@ impl Keyrings {
     ) -> Result<Option<Arc<WritingKeyring>>, Error> {
         let mut puts = 0;
         while rooms.roster(room).is_some_and(|roster| roster.uses_keyrings()) {
-            let audience = match rooms
-                .take_audience()
-                .filter(|it| it.room == room && it.terms.roster_hash == rooms[room].head())
-            {
-                Some(audience) => audience,
-                None => self.verifier.read_audience(rooms, room).await?,
-            };
+            let audience = self.current_audience(rooms, room).await?;
             if !rooms[room].uses_keyrings() {
                 break;
             }
@@ -177,6 +181,18 @@ impl Keyrings {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the readers that came with the room's lookup, or else fetches them. A publisher may send its first message
+    /// long after that lookup, and a lying node would accept a keyring for the readers of that time.
+    async fn current_audience(&self, rooms: &mut VerifiedRooms, room: RoomId) -> Result<Audience, Error> {
+        let kept = rooms.take_audience().filter(|it| it.room == room && it.terms.roster_hash == rooms[room].head());
+        if let Some(audience) = kept
+            && !self.are_readers_outdated(room, rooms[room].anchor(), audience.known_end_changes).await?
+        {
+            return Ok(audience);
+        }
+        self.verifier.read_audience(rooms, room).await
     }
 
     async fn store_keyring(&self, audience: Audience, anchor: Option<[u8; 32]>) -> Result<Arc<WritingKeyring>, Error> {
