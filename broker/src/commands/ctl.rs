@@ -69,6 +69,7 @@ pub(super) struct NodeStatus {
     pub name: String,
     pub reachable: bool,
     pub not_ready: Vec<String>,
+    pub disk_full: bool,
     /// The edition of the node's bundle; `None` if the node has no bundle.
     pub bundle_edition: Option<String>,
     pub links: Vec<LinkStatus>,

@@ -1,8 +1,6 @@
 //! The conditions for which `install` waits. They are only what its next step needs: other problems that `unibusctl
 //! status` lists, such as a disk that is filling up or a wrong clock, do not pass by waiting.
 
-use unibus_broker_core::node::vitals::FULL_DISK_REASON;
-
 use super::Editions;
 use super::hosts::Hosts;
 use super::wait::wait;
@@ -36,8 +34,9 @@ fn require_running(statuses: &[NodeStatus], editions: &Editions) -> Result<(), S
     for (name, edition) in editions {
         let found = statuses.iter().find(|node| node.name == *name && node.reachable);
         let node = found.ok_or_else(|| describe_silent(name))?;
-        if let Some(why) = node.not_ready.iter().find(|why| !why.starts_with(FULL_DISK_REASON)) {
-            return Err(describe_unready(node, why));
+        // A full disk is one of the reasons, and comes last.
+        if node.not_ready.len() > usize::from(node.disk_full) {
+            return Err(describe_unready(node, &node.not_ready[0]));
         }
         if node.bundle_edition.as_ref().is_some_and(|loaded| loaded != edition) {
             return Err(format!("{name} has not loaded the new bundle"));
@@ -91,6 +90,7 @@ mod tests {
             name: format!("n{node_id}"),
             reachable: true,
             not_ready: Vec::new(),
+            disk_full: false,
             bundle_edition: Some("new".into()),
             links: Vec::new(),
         })
@@ -100,7 +100,8 @@ mod tests {
     fn a_full_disk_holds_back_only_the_restart_of_other_nodes() {
         let mut nodes = ready_nodes();
         let editions: Editions = nodes.iter().map(|node| (node.name.clone(), "new".into())).collect();
-        nodes[0].not_ready = vec![format!("{FULL_DISK_REASON}: 3 MiB free")];
+        nodes[0].not_ready = vec!["takes no new messages: 3 MiB free".into()];
+        nodes[0].disk_full = true;
 
         assert_eq!(require_running(&nodes, &editions), Ok(()));
         assert_eq!(require_others_sound(&nodes, "n1"), Ok(()));
@@ -108,7 +109,7 @@ mod tests {
         assert_eq!(require_others_sound(&nodes, "n2"), Err(why.into()));
         assert_eq!(Vec::from_iter(describe_unready_nodes(&nodes, &editions)), [why]);
 
-        nodes[0].not_ready.push("catching up".into());
+        nodes[0].not_ready.insert(0, "catching up".into());
         assert_eq!(require_running(&nodes, &editions), Err("n1 is not ready: catching up".into()));
     }
 

@@ -315,6 +315,7 @@ fn node_status_json(node: &NodeStatus, groups: &BTreeMap<u32, Group>) -> Value {
         "clock_offset_ms": node.clock_offset_ms,
         "disk_used_bytes": node.disk_used_bytes,
         "disk_free_bytes": node.disk_free_bytes,
+        "disk_full": !node.disk_full.is_empty(),
         "subscriptions": node.subscriptions,
         "last_fsync_us": node.last_fsync_us,
         "replicas": node.replicas.iter().map(|replica| json!({
