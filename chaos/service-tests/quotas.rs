@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use unibus_broker_core::service::Caller;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::id::GroupId;
+use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::limits::PRODUCER_QUESTION;
 use unibus_proto::v1::publish_outcome::Outcome;
 use unibus_proto::v1::*;
 use unibus_raft_store::env::sleep;
 use unibus_sim_node::sim::env::SimEnv;
 
-use crate::cluster::{Cluster, User, add_user, by_subject, identity, unique};
+use crate::cluster::{Cluster, User, add_user, by_subject, identity, shard_of, unique};
 use crate::simulation::simulate;
 
 /// Gives a room a quota that is `free` bytes above its size.
@@ -89,11 +89,15 @@ fn a_node_that_has_stopped_replicating_acknowledges_nothing_under_a_quota() {
         let alice = cluster.user("alice", 1).await;
         let room = alice.create("logs.web").await;
         leave_space(&cluster, &alice, &room, 10).await;
-        cluster.hosts.disks().next().unwrap().report_free(Some(0));
-        sleep::<SimEnv>(Duration::from_secs(5)).await;
+        let shard = shard_of(&room);
+        let leader = cluster.service(1).shards().group(shard).unwrap().leader().expect("a leader").0;
+        let follower = leader % 3 + 1;
+        let behind = alice.at(cluster.service(follower as usize)).await;
+        behind.get(&room).await.unwrap();
+        cluster.firewall.hold(NodeId(follower), shard);
 
-        assert_eq!(alice.publish(&room, 1, &["one"]).await.unwrap_err().code, ErrorCode::OutcomeUnknown);
-        let moved = alice.at(cluster.service(2)).await;
+        assert_eq!(behind.publish(&room, 1, &["one"]).await.unwrap_err().code, ErrorCode::OutcomeUnknown);
+        let moved = alice.at(cluster.service(leader as usize)).await;
         assert_eq!(
             words(moved.publish(&room, 1, &["one", "two"]).await.unwrap()),
             ["1 known at 1", "1 OUT_OF_ORDER 2"]
