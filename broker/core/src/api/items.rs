@@ -92,7 +92,7 @@ impl Refusal {
     }
 }
 
-/// What decoding a field builds.
+/// The kind of a field, which decides how many items it counts as.
 #[derive(Clone, Copy, Debug)]
 enum Field {
     /// A message, of the type with this index in [`Schema::messages`].

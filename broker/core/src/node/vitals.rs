@@ -26,9 +26,6 @@ use crate::cluster::members::Members;
 use crate::service::{Failure, Service, Vitals};
 use crate::shard::{Shards, name_groups};
 
-/// The beginning of the reason why a node with a full disk is not ready. Such a node still votes and replicates.
-pub const FULL_DISK_REASON: &str = "takes no new messages";
-
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the disk usage is measured. It is long because a node may have thousands of files.
 const DISK_USAGE_INTERVAL: Duration = Duration::from_secs(60);
@@ -129,7 +126,7 @@ impl<E: Env> NodeVitals<E> {
         let mut measured: Option<(InstantOf<E>, u64)> = None;
         loop {
             let mut reasons = self.not_ready_reasons(&service);
-            reasons.extend(self.store.space().refuses_writes().map(|why| format!("{FULL_DISK_REASON}: {why}")));
+            reasons.extend(self.store.space().refuses_writes().map(|why| format!("takes no new messages: {why}")));
             self.set_not_ready(reasons);
             if measured.is_none_or(|(at, free_bytes)| at.elapsed() >= self.disk_usage_interval(free_bytes)) {
                 measured = Some((now::<E>(), self.disk_free_bytes()));

@@ -52,7 +52,8 @@ fn fail(log: &mut Log, count: u32, outcome: Outcome) {
 fn the_limits_of_a_consumer_are_known_without_reading_a_dead_letter() {
     let mut log = with_jobs(Log::newest_shard(), 20);
     fail(&mut log, 20, Outcome::Term);
-    let (user, name) = ("alice".parse().unwrap(), "work".parse().unwrap());
+    let user = "alice".parse().unwrap();
+    let name = "work".parse().unwrap();
 
     let (limits, reads) = count_reads(&log, |machine| machine.consumer_limits(room_id(ROOM), &user, &name).unwrap());
 

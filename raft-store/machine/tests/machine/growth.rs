@@ -85,7 +85,8 @@ fn counting_the_closed_messages_of_a_new_member_reads_only_the_new_events() {
 
 #[test]
 fn the_index_of_a_lost_branch_of_the_roster_is_rebuilt() {
-    let (alice, bob) = (Person::new("alice"), Person::new("bob"));
+    let alice = Person::new("alice");
+    let bob = Person::new("bob");
     let mut log = room_with_messages(&alice);
     let backup = copy_of(&log.machine);
     encrypt(&mut log, &alice, true);
