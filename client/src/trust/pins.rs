@@ -345,12 +345,10 @@ impl Verifier {
 
         let known = self.load_user_pins(pinned_keys.keys()).await?;
         for (user, fingerprints) in &pinned_keys {
+            let answer = self.client.device_list(user).await?;
+            let list = VerifiedDevices::read_list(self.client.cluster_id(), user.clone(), &answer)?;
             // A key that no room has signed gets no room keys, so it needs no pin.
-            let Some(mut devices) =
-                self.fetch_verified_devices(user).await?.filter(|it| fingerprints.contains(&it.fingerprint))
-            else {
-                continue;
-            };
+            let Some(mut devices) = list.filter(|it| fingerprints.contains(&it.fingerprint)) else { continue };
             self.check_and_pin_users(
                 &known,
                 std::slice::from_mut(&mut devices),

@@ -75,7 +75,7 @@ pub struct VerifiedDevices {
     pub(crate) ended: BTreeSet<[u8; 16]>,
     /// True if the node has returned the bundle of every active device in the list.
     has_all_bundles: bool,
-    /// The answer that was verified; empty if the user has no list.
+    /// The node's answer, of which the list and the bundles of `live` were verified. Empty if the user has no list.
     pub signed: GetDeviceListResponse,
 }
 
@@ -149,6 +149,15 @@ impl VerifiedDevices {
         let is_wanted =
             |signed: &Signed| signed.decode_unverified::<DeviceBundle>().is_ok_and(|it| it.device_id == device.0[..]);
         Self::read_among(cluster, user, answer, now_ms, is_wanted)
+    }
+
+    /// Like [`read`](Self::read), but verifies only the list, so no device is live. That suffices for pinning the list.
+    pub fn read_list(
+        cluster: ClusterId,
+        user: Handle,
+        answer: &GetDeviceListResponse,
+    ) -> Result<Option<Self>, DevicesError> {
+        Self::read_among(cluster, user, answer, 0, |_| false)
     }
 
     fn read_among(

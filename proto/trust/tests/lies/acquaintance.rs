@@ -10,6 +10,23 @@ fn read(answer: &GetDeviceListResponse) -> VerifiedDevices {
 }
 
 #[test]
+fn a_list_alone_gives_the_same_pin_and_no_reader() {
+    let bob = &Device::of("bob");
+    let read_list =
+        |answer: &GetDeviceListResponse| VerifiedDevices::read_list(CLUSTER, "bob".parse().unwrap(), answer);
+    let pin = |devices: &VerifiedDevices| Acquaintance::check_and_update(None, devices, NOW_MS).expect("seen first");
+    let answer = bob.list(2, &[bob], &[&bob.sibling("laptop")]);
+
+    let list = read_list(&answer).expect("signed as it must be").expect("he has a list");
+
+    assert_eq!(pin(&list), pin(&read(&answer)));
+    assert!(list.readers(&answer.user_key).expect("no bundle is missing").is_empty());
+    let eve = &Device::of("eve");
+    let forged = GetDeviceListResponse { user_key: eve.list(2, &[eve], &[]).user_key, ..answer };
+    assert!(read_list(&forged).is_err());
+}
+
+#[test]
 fn p7_a_device_list_is_never_set_back() {
     let bob = &Device::of("bob");
     let list = |version| read(&bob.list(version, &[bob], &[]));
