@@ -34,8 +34,8 @@ use unibus_proto::signed::sha256;
 use zeroize::Zeroizing;
 
 use self::error::{io_error, is_absent, no_directory_error};
-use self::records::LockedFiles;
 pub(crate) use self::records::Records;
+use self::records::{DecodedPin, LockedFiles};
 use crate::transport::platform::{SharedPlatform, random};
 use crate::{Error, ErrorCode};
 
@@ -161,6 +161,8 @@ pub(crate) struct Store {
     unwritable: OnceLock<Option<Error>>,
     /// The committed changes that are kept in memory because the files cannot be written.
     in_memory_changes: Mutex<Changes>,
+    /// The cache of [`Records::get_cached_pin`].
+    last_decoded_pin: Mutex<Option<DecodedPin>>,
     /// True once the file of keys is known to hold no pins that [still need an import](upgrade).
     is_upgraded: AtomicBool,
     /// True if the store is [a view for reading a backup](KeyStore::for_backup).
@@ -179,6 +181,7 @@ impl Store {
             cipher: XChaCha20Poly1305::new(&key),
             unwritable: OnceLock::new(),
             in_memory_changes: Mutex::default(),
+            last_decoded_pin: Mutex::default(),
             is_upgraded: AtomicBool::new(false),
             is_for_backup: false,
         }

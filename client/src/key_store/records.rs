@@ -1,6 +1,7 @@
 //! A transaction on the key store. It seals and opens records, and finds each in the file of keys, in the folder of
 //! pins, or in memory.
 
+use std::any::Any;
 use std::cell::OnceCell;
 use std::fs::File;
 use std::path::Path;
@@ -56,6 +57,13 @@ impl<'a> LockedFiles<'a> {
     }
 }
 
+/// A pin's value, with the name and the stored bytes from which it was decoded.
+pub(super) struct DecodedPin {
+    name: String,
+    stored: Vec<u8>,
+    value: Box<dyn Any + Send>,
+}
+
 /// A transaction on the key store, through which named records are read and changed.
 pub(crate) struct Records<'a> {
     pub(super) store: &'a Store,
@@ -94,6 +102,27 @@ impl<'a> Records<'a> {
             Some(_) if !self.hides(name) => self.get_from_keys_file(name),
             _ => Ok(None),
         }
+    }
+
+    /// Like [`get`](Self::get), for a pin that may be large and is read many times in a row. The pin is decrypted and
+    /// decoded again only if its stored bytes have changed, or if another pin was read this way meanwhile.
+    pub fn get_cached_pin<T: DeserializeOwned + Clone + Send + 'static>(&self, name: &str) -> Result<Option<T>, Error> {
+        let changed = self.changes.get(name).or_else(|| self.in_memory_changes.get(name));
+        let stored = match (changed, &self.files) {
+            (Some(json), _) => json.as_ref().map(|json| json.to_vec()),
+            (None, Some(files)) => files.pins.get(name)?,
+            (None, None) => None,
+        };
+        let Some(stored) = stored else { return Ok(None) };
+
+        let mut last = self.store.last_decoded_pin.lock();
+        let unchanged = last.as_ref().filter(|last| last.name == name && last.stored == stored);
+        if let Some(value) = unchanged.and_then(|last| last.value.downcast_ref::<T>()) {
+            return Ok(Some(value.clone()));
+        }
+        let value: Option<T> = self.get(name)?;
+        *last = value.clone().map(|value| DecodedPin { name: name.into(), stored, value: Box::new(value) });
+        Ok(value)
     }
 
     /// Reads a committed record from the file of keys, whatever its kind.

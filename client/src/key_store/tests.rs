@@ -1,6 +1,7 @@
 //! Tests of the key store's files, and of the stores that each release has written.
 
 use std::io::Read;
+use std::sync::Arc;
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -224,4 +225,45 @@ async fn a_transaction_of_another_program_keeps_readers_of_pins_out() {
 
     drop(locked);
     assert!(get(&store, "user/bob").await.unwrap().is_some());
+}
+
+/// Returns the text of a pin. Two results share their allocation only if the pin was not decoded in between.
+async fn get_cached(store: &Store, name: &str) -> Option<SharedText> {
+    read(store, |records| records.get_cached_pin(name).unwrap()).await
+}
+
+#[derive(Clone, serde::Deserialize)]
+#[serde(from = "String")]
+struct SharedText(Arc<str>);
+
+impl From<String> for SharedText {
+    fn from(text: String) -> Self {
+        Self(text.into())
+    }
+}
+
+#[tokio::test]
+async fn a_cached_pin_is_decoded_once_for_each_change_by_any_program() {
+    let device = Device::new();
+    let reader = device.program();
+    let writer = device.program();
+    let without_disk = Store { unwritable: Some(no_directory_error()).into(), ..device.program() };
+
+    for (reader, writer) in [(&reader, &writer), (&without_disk, &without_disk)] {
+        for text in ["first", "other"] {
+            put(writer, [("roster/1".to_owned(), text.to_owned())]).await.unwrap();
+            let decoded = get_cached(reader, "roster/1").await.unwrap();
+            let repeated = get_cached(reader, "roster/1").await.unwrap();
+            assert_eq!(&*decoded.0, text);
+            assert!(Arc::ptr_eq(&decoded.0, &repeated.0));
+        }
+        assert!(get_cached(reader, "roster/2").await.is_none());
+
+        let remove = |records: &mut Records<'_>| {
+            records.remove("roster/1");
+            Ok(())
+        };
+        writer.change(&test_platform(), remove).await.unwrap();
+        assert!(get_cached(reader, "roster/1").await.is_none());
+    }
 }

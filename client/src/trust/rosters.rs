@@ -273,7 +273,8 @@ fn pins_record_name(room: RoomId) -> String {
 
 /// Loads what the key store remembers about a room.
 pub(crate) fn load_pins(records: &Records<'_>, room: RoomId) -> Result<Pins, Error> {
-    let pins: Pins = records.get(&pins_record_name(room))?.unwrap_or_default();
+    // The record grows with each removal of a member, and one change of the room reads it several times.
+    let pins: Pins = records.get_cached_pin(&pins_record_name(room))?.unwrap_or_default();
     Ok(if records.is_for_backup() { pins.without_rollback_protection() } else { pins })
 }
 
