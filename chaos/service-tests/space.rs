@@ -34,6 +34,11 @@ fn leave(cluster: &Cluster, node: u64, bytes: Option<u64>) {
     cluster.hosts.disks().nth(node as usize - 1).expect("a node").report_free(bytes);
 }
 
+/// Sets the number of files that a node can still open; `None` gives it plenty again.
+fn leave_descriptors(cluster: &Cluster, node: u64, count: Option<u64>) {
+    cluster.hosts.disks().nth(node as usize - 1).expect("a node").report_free_descriptors(count);
+}
+
 fn leader(cluster: &Cluster, group: GroupId) -> Option<NodeId> {
     cluster.nodes.iter().find_map(|node| {
         let group = node.service().shards().group(group).unwrap().clone();
@@ -121,6 +126,59 @@ fn a_leader_whose_disk_fills_up_gives_its_groups_away_and_gets_them_back() {
         assert!(leads_something(&cluster, full) && cluster.nodes[full as usize - 1].not_ready().is_empty());
         there.publish(&room, 2, &["after"]).await.expect("stored");
     });
+}
+
+#[test]
+fn a_node_that_lacks_descriptors_gives_its_groups_away_and_the_others_go_on_storing() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.files").await;
+        let short = leader(&cluster, shard_of(&room)).expect("a leader").0;
+        let there = alice.at(cluster.service(short as usize)).await;
+        let not_ready = || cluster.nodes[short as usize - 1].not_ready().join("; ");
+
+        leave_descriptors(&cluster, short, Some(3));
+        eventually("the node says why", || not_ready().contains("limit of open files")).await;
+        eventually("it leads nothing", || !leads_something(&cluster, short)).await;
+
+        for node in 1..=3 {
+            alice.at(cluster.service(node)).await.publish(&room, node as u64, &["meanwhile"]).await.expect("stored");
+        }
+        let status = cluster.service(short as usize).local_status();
+        assert!(status.lacks_descriptors && status.disk_full.is_empty(), "{status:?}");
+
+        leave_descriptors(&cluster, short, None);
+        eventually("it is ready", || not_ready().is_empty()).await;
+        cluster.spread().await;
+        assert!(leads_something(&cluster, short));
+        let mut reader = there.subscribe("ops.files", earliest()).await.expect("it reads");
+        assert_eq!(reader.messages(3).await.len(), 3);
+    });
+}
+
+#[test]
+fn without_a_majority_that_has_descriptors_messages_are_refused_with_the_true_cause() {
+    for nodes in [1, 3] {
+        simulate(async move {
+            let cluster = Cluster::start(nodes).await;
+            let alice = cluster.user("alice", 1).await;
+            let room = alice.create("ops.files").await;
+            let short = 1..=(nodes / 2 + 1);
+
+            short.clone().for_each(|node| leave_descriptors(&cluster, node, Some(3)));
+            sleep::<SimEnv>(Duration::from_secs(5)).await;
+
+            let failure = refused(&alice, &room, 1).await;
+            let names = |node: u64| failure.message.contains(&format!("n{node}: the node has nearly reached"));
+            assert!(short.clone().all(names) && !failure.message.contains("disk"), "{failure}");
+            assert_eq!(failure.code.outcome(), Outcome::None, "{failure}");
+
+            leave_descriptors(&cluster, 1, None);
+            sleep::<SimEnv>(Duration::from_secs(5)).await;
+            alice.publish(&room, 1, &["after"]).await.expect("stored");
+        });
+    }
 }
 
 #[test]

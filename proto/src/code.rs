@@ -143,7 +143,7 @@ codes! {
     /// The node is overloaded or behind, or the subscriber has fallen behind. Wait for the time given in the error and
     /// retry, or resume the subscription.
     Overloaded = "OVERLOADED", ResourceExhausted, Safe, None;
-    /// A node is low on disk space, or the room has reached its quota.
+    /// A node is low on disk space, most nodes are nearly out of open files, or the room has reached its quota.
     /// Nothing was stored.
     DiskFull = "DISK_FULL", ResourceExhausted, Safe, None;
     /// This node is not the leader of the Raft group, and refused the request before writing it to the log.

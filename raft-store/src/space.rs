@@ -8,8 +8,8 @@
 //! stops doing so below the *reserve*, which is kept for the other commands, for votes, and for the checkpoints and
 //! snapshots that free files.
 //!
-//! A node that is nearly out of file descriptors behaves as below the low mark, because failing to open a file is
-//! fatal.
+//! The monitor also tells whether the node is nearly out of file descriptors, because failing to open a file is fatal.
+//! That says nothing about the disk, and does not change the [`SpaceLevel`].
 
 use std::io;
 use std::path::PathBuf;
@@ -197,6 +197,11 @@ impl<E: Env> Space<E> {
         }
     }
 
+    /// Returns true if this node could open only a few more files at the last measurement.
+    pub fn lacks_descriptors(&self) -> bool {
+        self.state().lacks_descriptors
+    }
+
     /// Notes a failed allocation, so that the disk counts as full before the next measurement.
     pub fn note_failure(&self, why: String) {
         self.state().last_allocation_failure = Some((now::<E>(), why));
@@ -212,14 +217,10 @@ impl<E: Env> Space<E> {
         self.state().free_bytes
     }
 
-    /// Returns the current space level, which also reflects recent failed allocations and a lack of file descriptors.
+    /// Returns the current space level, which also reflects recent failed allocations.
     pub fn level(&self) -> SpaceLevel {
         let state = self.state();
-        match state.level {
-            _ if state.recent_failure().is_some() => SpaceLevel::Reserve,
-            SpaceLevel::Enough if state.lacks_descriptors => SpaceLevel::Low,
-            level => level,
-        }
+        if state.recent_failure().is_some() { SpaceLevel::Reserve } else { state.level }
     }
 
     /// True if an allocation failed recently.
@@ -244,7 +245,7 @@ impl<E: Env> Space<E> {
         Err(refused)
     }
 
-    /// Returns the reason why this node refuses new messages, or `None` if it accepts them.
+    /// Returns the reason why this node's disk is too full for new messages, or `None` if it has space.
     pub fn refuses_writes(&self) -> Option<String> {
         self.refusal_if_level_reached(SpaceLevel::Low)
     }
@@ -279,7 +280,6 @@ impl<E: Env> Space<E> {
             last_allocation_failure.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
         Some(match last_allocation_failure {
             Some(why) => format!("{why}; {DISK_FULL_REMEDY}"),
-            None if level == SpaceLevel::Low && self.state().lacks_descriptors => OPEN_FILES_WARNING.into(),
             None => self.describe_level(level, free),
         })
     }
@@ -302,8 +302,9 @@ impl<E: Env> Space<E> {
     }
 }
 
-const OPEN_FILES_WARNING: &str = "the node has nearly reached its hard limit of open files; raise the limit to 65536 \
-                                  (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
+/// The cause and the remedy for a node that [lacks descriptors](Space::lacks_descriptors).
+pub const OPEN_FILES_WARNING: &str = "the node has nearly reached its hard limit of open files; raise the limit to \
+                                      65536 (`ulimit -Hn`, or LimitNOFILE under systemd), and restart the node";
 const DISK_FULL_REMEDY: &str = "free space there or enlarge the disk, and the node will continue by itself";
 /// Sets the margin for leaving a low-space state: free space must exceed the threshold by `threshold /
 /// HYSTERESIS_DIVISOR`. The margin keeps a node near a threshold from switching back and forth.
@@ -420,15 +421,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn writes_are_refused_before_descriptors_run_out() {
+    async fn a_lack_of_descriptors_is_noticed_in_time_and_is_no_full_disk() {
         let dir = tempfile::tempdir().unwrap();
         let space = Space::measure(TestEnv::new(1), dir.path().into(), SpaceMarks::default()).await;
 
         space.record_free_descriptors(Some(RESERVED_FILE_DESCRIPTORS - 1));
-        assert_eq!(space.refuses_writes().as_deref(), Some(OPEN_FILES_WARNING));
-        assert_eq!(space.refuses_entries(), None);
+        assert!(space.lacks_descriptors());
+        assert_eq!((space.level(), space.refuses_writes()), (SpaceLevel::Enough, None));
 
         space.record_free_descriptors(Some(RESERVED_FILE_DESCRIPTORS));
-        assert_eq!(space.refuses_writes(), None);
+        assert!(!space.lacks_descriptors());
     }
 }

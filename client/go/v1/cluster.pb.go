@@ -701,6 +701,8 @@ type NodeStatus struct {
 	Bundle *NodeBundleStatus `protobuf:"bytes,25,opt,name=bundle,proto3" json:"bundle,omitempty"`
 	// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
 	HoldsFeatureLevel bool `protobuf:"varint,26,opt,name=holds_feature_level,json=holdsFeatureLevel,proto3" json:"holds_feature_level,omitempty"`
+	// True if it can open only a few more files. It then leads no group that another node can lead.
+	LacksDescriptors bool `protobuf:"varint,27,opt,name=lacks_descriptors,json=lacksDescriptors,proto3" json:"lacks_descriptors,omitempty"`
 	// Messages that the schedules of all shards have ever published, as far as its replicas know.
 	Firings uint64 `protobuf:"varint,30,opt,name=firings,proto3" json:"firings,omitempty"`
 	// On the leader of meta: the conditions that current changes of membership wait for.
@@ -917,6 +919,13 @@ func (x *NodeStatus) GetBundle() *NodeBundleStatus {
 func (x *NodeStatus) GetHoldsFeatureLevel() bool {
 	if x != nil {
 		return x.HoldsFeatureLevel
+	}
+	return false
+}
+
+func (x *NodeStatus) GetLacksDescriptors() bool {
+	if x != nil {
+		return x.LacksDescriptors
 	}
 	return false
 }
@@ -3488,7 +3497,7 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x05nodes\x18\x02 \x03(\v2\x17.unibus.v1.NodeEndpointR\x05nodes\x120\n" +
 	"\aleaders\x18\x03 \x03(\v2\x16.unibus.v1.GroupLeaderR\aleaders\x12\x17\n" +
 	"\anode_id\x18\x04 \x01(\x04R\x06nodeId\"\x12\n" +
-	"\x10GetStatusRequest\"\xc6\b\n" +
+	"\x10GetStatusRequest\"\xf3\b\n" +
 	"\n" +
 	"NodeStatus\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\x04R\x06nodeId\x12\x12\n" +
@@ -3517,7 +3526,8 @@ const file_unibus_v1_cluster_proto_rawDesc = "" +
 	"\x05links\x18\x17 \x03(\v2\x15.unibus.v1.LinkStatusR\x05links\x122\n" +
 	"\tplacement\x18\x18 \x01(\x0e2\x14.unibus.v1.PlacementR\tplacement\x123\n" +
 	"\x06bundle\x18\x19 \x01(\v2\x1b.unibus.v1.NodeBundleStatusR\x06bundle\x12.\n" +
-	"\x13holds_feature_level\x18\x1a \x01(\bR\x11holdsFeatureLevel\x12\x18\n" +
+	"\x13holds_feature_level\x18\x1a \x01(\bR\x11holdsFeatureLevel\x12+\n" +
+	"\x11lacks_descriptors\x18\x1b \x01(\bR\x10lacksDescriptors\x12\x18\n" +
 	"\afirings\x18\x1e \x01(\x04R\afirings\x12\x16\n" +
 	"\x06moving\x18( \x03(\tR\x06movingB\f\n" +
 	"\n" +

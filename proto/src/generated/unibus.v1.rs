@@ -11128,6 +11128,9 @@ pub struct NodeStatus {
     /// True if its operator has told it to keep the cluster at its current feature level, although it supports a newer one.
     #[prost(bool, tag = "26")]
     pub holds_feature_level: bool,
+    /// True if it can open only a few more files. It then leads no group that another node can lead.
+    #[prost(bool, tag = "27")]
+    pub lacks_descriptors: bool,
     /// Messages that the schedules of all shards have ever published, as far as its replicas know.
     #[prost(uint64, tag = "30")]
     pub firings: u64,

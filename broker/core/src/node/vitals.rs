@@ -1,7 +1,7 @@
 //! Readiness of a node, and its disk usage.
 //!
-//! A node is ready when its replica of every group is up to date ([`replica_health`](super::replica_health)) and its
-//! disk accepts messages. It has then applied everything committed while it was away, and receives the entries
+//! A node is ready when its replica of every group is up to date ([`replica_health`](super::replica_health)) and it
+//! can store messages. It has then applied everything committed while it was away, and receives the entries
 //! committed since its start, so that the next node may be stopped.
 
 use std::collections::BTreeMap;
@@ -17,13 +17,14 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::{FollowerStatus, NodeState, NodeStatus, ReplicaStatus};
 use unibus_raft_store::env::{Disk, Env, Instant, InstantOf, now, pause, spawn};
 use unibus_raft_store::error::Barred;
+use unibus_raft_store::space::OPEN_FILES_WARNING;
 use unibus_raft_store::{Group, Store};
 
 use super::disk_trend::DiskTrend;
 use super::formation::Formation;
 use super::replica_health::{Doubt, Fault, LAG_MAX, ReplicaHealth, Seen};
 use crate::cluster::members::Members;
-use crate::service::{Failure, Service, Vitals};
+use crate::service::{Failure, STORAGE_SHORTAGE_PREFIX, Service, Vitals};
 use crate::shard::{Shards, name_groups};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -126,7 +127,7 @@ impl<E: Env> NodeVitals<E> {
         let mut measured: Option<(InstantOf<E>, u64)> = None;
         loop {
             let mut reasons = self.not_ready_reasons(&service);
-            reasons.extend(self.store.space().refuses_writes().map(|why| format!("takes no new messages: {why}")));
+            reasons.extend(self.describe_storage_shortages());
             self.set_not_ready(reasons);
             if measured.is_none_or(|(at, free_bytes)| at.elapsed() >= self.disk_usage_interval(free_bytes)) {
                 measured = Some((now::<E>(), self.disk_free_bytes()));
@@ -217,6 +218,13 @@ impl<E: Env> NodeVitals<E> {
             }
             None => self.describe_faults(&faults, service).into_iter().chain(self.describe_election_storm()).collect(),
         }
+    }
+
+    fn describe_storage_shortages(&self) -> Vec<String> {
+        let space = self.store.space();
+        let descriptors = space.lacks_descriptors().then(|| OPEN_FILES_WARNING.to_owned());
+        let shortages = space.refuses_writes().into_iter().chain(descriptors);
+        shortages.map(|why| format!("{STORAGE_SHORTAGE_PREFIX}{why}")).collect()
     }
 
     /// Returns a message that names the groups with too many recent elections; `None` if there are no such groups.

@@ -36,8 +36,19 @@ pub struct ServiceParts<E: Env> {
 
 impl<E: Env> ServiceParts<E> {
     pub(super) fn urgent(&self) -> Urgent {
-        Urgent { space: self.store.space().level(), is_ready: self.vitals.not_ready().is_empty() }
+        let not_ready = self.vitals.not_ready();
+        let keeps_up = not_ready.iter().all(|why| is_storage_shortage(why));
+        Urgent { space: self.store.space().level(), is_ready: not_ready.is_empty(), keeps_up }
     }
+}
+
+/// The beginning of the reason for being unready that a node gives if it lacks disk space or file descriptors.
+pub const STORAGE_SHORTAGE_PREFIX: &str = "takes no new messages: ";
+
+/// Returns true if `why`, a reason for being unready, is a lack of disk space or file descriptors. A node without
+/// other reasons still votes and follows its leaders, so the quorum may depend on it.
+pub fn is_storage_shortage(why: &str) -> bool {
+    why.starts_with(STORAGE_SHORTAGE_PREFIX)
 }
 
 /// Measurements that the service reports but does not take itself.

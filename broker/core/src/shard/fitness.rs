@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use unibus_proto::id::GroupId;
 use unibus_raft_store::env::{Clock, Env, Instant, InstantOf, now};
+use unibus_raft_store::space::OPEN_FILES_WARNING;
 
 use super::stall::LeadershipBackoff;
 use super::{Shards, clock};
@@ -103,6 +104,9 @@ impl<E: Env> Shards<E> {
         // Not remembered: the two thresholds already prevent flapping, and the trouble ends when there is space.
         if let Some(why) = self.meta().space().refuses_writes() {
             return Some(format!("its disk is full: {why}"));
+        }
+        if self.meta().space().lacks_descriptors() {
+            return Some(OPEN_FILES_WARNING.into());
         }
         let known = self.inner.fitness.lock_state();
         let last_problem = known.last_problem.as_ref().filter(|(seen, _)| seen.elapsed() < remembered);

@@ -153,7 +153,7 @@ impl<E: Env> LeaderBalancer<E> {
 
     fn may_offer_leadership_to(&self, shards: &Shards<E>, node: NodeId) -> bool {
         let peers = shards.peers();
-        peers.is_reachable(node) && peers.disk_full(node).is_none() && self.refusals.may_ask(node)
+        peers.is_reachable(node) && peers.can_store(node) && self.refusals.may_ask(node)
     }
 
     /// Records the results of one round of hand-overs. A node that refuses several groups counts as having refused

@@ -1,5 +1,6 @@
 //! Checks the disk space for a proposal. Content is refused as soon as one reachable voter is low on space, so that
-//! no node is filled by the others. A proposal refused here was certainly not stored.
+//! no node is filled by the others. A lack of file descriptors stops content only if it affects the leader or leaves
+//! no majority. A proposal refused here was certainly not stored.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use unibus_proto::code::ErrorCode;
 use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::log::Proposal;
 use unibus_raft_store::env::{Env, Instant, InstantOf};
-use unibus_raft_store::space::stores_content;
+use unibus_raft_store::space::{OPEN_FILES_WARNING, stores_content};
 use unibus_raft_store::{Group, GroupStatus};
 
 use super::Shards;
@@ -22,7 +23,8 @@ pub(super) const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl<E: Env> Shards<E> {
     /// Refuses a proposal to a group that this node leads when there is no space for it.
     pub(super) fn check_disk_space(&self, replica: &Group<E>, proposal: &Bytes) -> Result<(), Failure> {
-        let Some(found) = self.describe_full_voters(replica) else { return Ok(()) };
+        let found = self.describe_full_voters(replica).or_else(|| self.describe_lack_of_descriptors(replica));
+        let Some(found) = found else { return Ok(()) };
         let command = Proposal::decode(proposal.clone()).ok().and_then(|proposal| proposal.command);
         // After a failed allocation, this node's log takes nothing at all.
         if !replica.space().has_failed() && !command.as_ref().is_some_and(stores_content) {
@@ -65,5 +67,17 @@ impl<E: Env> Shards<E> {
             .map(|(node, why)| format!("the disk of {} is full: {why}", self.name_of(node)))
             .collect();
         (!described.is_empty()).then(|| described.join("; "))
+    }
+
+    /// Describes the voters of a group that lack file descriptors, if they include this leader or if the other voters
+    /// are no majority.
+    fn describe_lack_of_descriptors(&self, replica: &Group<E>) -> Option<String> {
+        let peers = self.peers();
+        let own = replica.space().lacks_descriptors().then(|| self.node());
+        let others = peers.ids().into_iter().filter(|&peer| peers.lacks_descriptors(peer) && peers.is_reachable(peer));
+        let lacking = own.into_iter().chain(others).filter(|node| replica.voters().contains(node));
+        let described = Vec::from_iter(lacking.map(|node| format!("{}: {OPEN_FILES_WARNING}", self.name_of(node))));
+        let stops_content = !described.is_empty() && (own.is_some() || 2 * described.len() >= replica.voters().len());
+        stops_content.then(|| described.join("; "))
     }
 }

@@ -89,7 +89,7 @@ impl<E: Env> Shards<E> {
         let rows = self.meta().view(|machine| machine.node_rows());
         let able = status.voters.iter().copied().filter(|&voter| self.check_may_lead(group, voter).is_ok());
         let able = able.filter(|&voter| !is_drained_or_leaving(&rows, voter));
-        able.max_by_key(|voter| (self.peers().disk_full(*voter).is_none(), status.matched.get(voter).copied()))
+        able.max_by_key(|voter| (self.peers().can_store(*voter), status.matched.get(voter).copied()))
     }
 
     /// Checks whether `to` can be the next leader of a group that this node leads.

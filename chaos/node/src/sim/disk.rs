@@ -47,6 +47,8 @@ struct State {
     capacity: u64,
     /// Free bytes that are reported in place of the real number.
     reported_free: Option<u64>,
+    /// Number of free file descriptors that is reported; `None` stands for plenty.
+    free_descriptors: Option<u64>,
     /// Kind of file whose next sync fails.
     bad_sync: Option<FileKind>,
     bad_syncs: u64,
@@ -129,6 +131,7 @@ impl SimDisk {
             syncs: 0,
             capacity: CAPACITY,
             reported_free: None,
+            free_descriptors: None,
             bad_sync: None,
             bad_syncs: 0,
         };
@@ -197,6 +200,11 @@ impl SimDisk {
     /// Reports a fixed number of free bytes from now on, or the real number with `None`. Writes are not limited by it.
     pub fn report_free(&self, bytes: Option<u64>) {
         self.shared.lock().reported_free = bytes;
+    }
+
+    /// Reports a fixed number of free file descriptors from now on, or plenty with `None`. Files still open.
+    pub fn report_free_descriptors(&self, count: Option<u64>) {
+        self.shared.lock().free_descriptors = count;
     }
 
     /// The path and the length of every file.
@@ -319,6 +327,10 @@ impl Disk for SimDisk {
     async fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
         let state = self.shared.lock();
         Ok(state.reported_free.unwrap_or_else(|| state.free()))
+    }
+
+    fn free_descriptors(&self) -> Option<u64> {
+        self.shared.lock().free_descriptors
     }
 }
 

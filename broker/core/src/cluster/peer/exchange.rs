@@ -54,6 +54,8 @@ pub struct Urgent {
     pub space: SpaceLevel,
     /// True if this node is ready.
     pub is_ready: bool,
+    /// True if this node is ready, or lacks only disk space or file descriptors.
+    pub keeps_up: bool,
 }
 
 impl<E: Env> Clone for Peers<E> {
@@ -349,6 +351,17 @@ impl<E: Env> Peers<E> {
         let peer = self.peer(node)?;
         let heard = peer.lock_observations();
         heard.status.as_ref().map(|status| status.disk_full.clone()).filter(|why| !why.is_empty())
+    }
+
+    /// Returns true if a peer's last status says that it is nearly out of file descriptors.
+    pub fn lacks_descriptors(&self, node: NodeId) -> bool {
+        let Some(peer) = self.peer(node) else { return false };
+        peer.lock_observations().status.as_ref().is_some_and(|status| status.lacks_descriptors)
+    }
+
+    /// Returns true if a peer's last status reports neither a full disk nor a lack of file descriptors.
+    pub fn can_store(&self, node: NodeId) -> bool {
+        self.disk_full(node).is_none() && !self.lacks_descriptors(node)
     }
 
     /// Returns the peers whose last status says that their disks are below the reserve.

@@ -192,6 +192,7 @@ impl<E: Env> Service<E> {
             last_fsync_us: parts.vitals.last_fsync_us(),
             disk_full: parts.store.space().refuses_writes().unwrap_or_default(),
             refuses_entries: parts.store.space().refuses_entries().is_some(),
+            lacks_descriptors: parts.store.space().lacks_descriptors(),
             moving: parts.members.moving(),
             certificates: self.inner.certificates.get(),
             published: Some(counted.published),
