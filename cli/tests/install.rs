@@ -218,6 +218,18 @@ fn without_ssh_the_command_writes_a_bundle_and_finishes_once_the_nodes_run() {
 }
 
 #[test]
+fn an_oversized_file_in_the_plan_is_refused() {
+    let home = Home::new();
+    home.list_hosts(1, 1);
+    home.ok(&format!("{INSTALL} --admin ann --bundle nodes.bundle"));
+
+    home.ok("truncate -s 5M plan/ca/notes");
+    let said = home.fails("unibus-node plan --renew certificates", &[1]);
+
+    assert!(said.contains("ca/notes") && said.contains("exceeds the 4 MiB limit"), "{said}");
+}
+
+#[test]
 fn all_nodes_move_at_once_when_their_old_addresses_are_gone() {
     let site = Site::new();
     site.list(&[1, 2, 3], "");
@@ -267,6 +279,44 @@ fn a_corrected_setting_reaches_the_node_that_it_has_left_unready() {
 
     site.list(&[1, 2, 3], "");
     assert_eq!(site.ok(INSTALL), "3 of 3 nodes are ready\n");
+}
+
+#[test]
+fn nodes_with_full_disks_are_restarted_one_at_a_time() {
+    let site = Site::new();
+    site.list(&[1, 2, 3], "");
+    site.ok(&format!("{INSTALL} --admin ann"));
+    // Before each restart, this ssh records the last line of each node's answer about its readiness.
+    let probe = "for bundle in hosts/*/etc/unibus/nodes.bundle; do
+                     echo \"$(unibus-node probe readyz --bundle $bundle | tail -n 1)\"
+                 done";
+    let record = format!("case $* in *'systemctl stop'*) {probe} >>answers </dev/null;; esac");
+    site.home.file("ssh", &format!("#!/bin/sh\n{record}\nexec {STAND_INS}/ssh \"$@\"\n"));
+
+    // The disks of n2 and n3 count as full until their next start.
+    for number in [2, 3] {
+        let host = format!("hosts/127.0.0.{number}");
+        site.ok(&format!(
+            "{}; sed -i '1i UNIBUS_NODE_STORE_DISK_LOW_BYTES=1000000000000000' {host}/prefix
+             HOST_DIR=$PWD/{host} {STAND_INS}/on-host/systemctl start --no-block unibus-node",
+            stop_command(number)
+        ));
+    }
+    let answer_of = |number: usize| {
+        site.home
+            .sh(&format!("unibus-node probe readyz --bundle hosts/127.0.0.{number}/etc/unibus/nodes.bundle"))
+            .stdout
+    };
+    until("both are full", || [2, 3].into_iter().all(|number| answer_of(number).starts_with(b"takes no new messages")));
+    site.ok("sed -i 1d hosts/127.0.0.[23]/prefix");
+
+    site.list(&[1, 2, 3], "user_connections = 600");
+    assert_eq!(site.ok(&format!("chmod +x ssh; PATH=$PWD:$PATH timeout 120 {INSTALL}")), "3 of 3 nodes are ready\n");
+
+    let answers = site.ok("cut -d : -f 1 answers");
+    let full = "takes no new messages";
+    let expected = [["ready", full, full], ["ready", "ready", full], ["ready", "ready", "ready"]];
+    assert_eq!(Vec::from_iter(answers.lines()), expected.concat());
 }
 
 #[test]

@@ -69,7 +69,6 @@ pub(super) struct NodeStatus {
     pub name: String,
     pub reachable: bool,
     pub not_ready: Vec<String>,
-    pub disk_full: bool,
     /// The edition of the node's bundle; `None` if the node has no bundle.
     pub bundle_edition: Option<String>,
     pub links: Vec<LinkStatus>,
@@ -273,13 +272,19 @@ struct Reported {
     printed: String,
 }
 
+/// Returns the name of the profile that the user has made the default, if there is one.
+pub(super) fn read_current_profile(config: &Path) -> Option<String> {
+    let text = files::read_credential_text(&config.join("current")).ok()?;
+    Some(text.trim().to_owned()).filter(|name| !name.is_empty())
+}
+
 /// Returns the user's readable profiles with their names, beginning with those that `unibusctl` would choose.
 pub(super) fn load_profiles(config: &Path) -> Vec<(String, Profile)> {
     let entries = fs::read_dir(files::profile_path(config, "any").with_file_name("")).into_iter().flatten().flatten();
     let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".json")?.to_owned());
     let mut all: Vec<String> = entries.filter_map(name).collect();
     all.sort();
-    let chosen = [env::var("UNIBUS_PROFILE").ok(), fs::read_to_string(config.join("current")).ok()];
+    let chosen = [env::var("UNIBUS_PROFILE").ok(), read_current_profile(config)];
     let names = chosen.into_iter().flatten().map(|name| name.trim().to_owned()).chain(all);
     let load = |name: String| Profile::load(&files::profile_path(config, &name)).ok().map(|profile| (name, profile));
     names.filter_map(load).collect()

@@ -5,9 +5,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use super::readiness::has_storage_shortage;
 use super::{Editions, data_dir, edition_of, first_admin, pack};
 use crate::commands::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
+use crate::commands::ctl::NodeStatus;
 use crate::commands::ssh::{Input, run_as_root};
+use crate::service::is_storage_shortage;
 use crate::setup::bundle::Bundle;
 use crate::setup::plan::{self, Host, HostList, Ledger, PackOptions};
 
@@ -112,8 +115,15 @@ impl Hosts {
 
     /// Restarts the nodes whose settings have changed, one at a time. `wait_until_safe` is called with each node's name
     /// before its restart.
-    pub fn restart_for_new_settings(&self, wait_until_safe: impl Fn(&str) -> Result<(), String>) -> Result<(), String> {
-        for host in self.reached.iter().filter(|host| host.needs_restart && self.are_all_reached()) {
+    pub fn restart_for_new_settings(
+        &self,
+        statuses: &[NodeStatus],
+        wait_until_safe: impl Fn(&str) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut due = Vec::from_iter(self.reached.iter().filter(|host| host.needs_restart && self.are_all_reached()));
+        // A storage shortage holds back the restart of ready nodes, and the new settings may end it.
+        due.sort_by_key(|host| !has_storage_shortage(statuses, &host.entry.name));
+        for host in due {
             wait_until_safe(&host.entry.name)?;
             host.restart_for_new_settings()?;
         }
@@ -121,9 +131,10 @@ impl Hosts {
     }
 
     /// Restarts the nodes that have new settings and are not ready, without waiting. They may never become ready under
-    /// their former settings.
+    /// their former settings. A node that has only a storage shortage still votes, so it waits for its turn.
     pub fn restart_unready_nodes(&mut self) -> Result<(), String> {
-        let is_unready = |host: &Inspected| host.find_obstacle().is_ok_and(|obstacle| obstacle.is_some());
+        let is_unready =
+            |host: &Inspected| matches!(host.find_obstacle(), Ok(Some(why)) if !why.lines().all(is_storage_shortage));
         // All are chosen before the first restart, which could make a sound node unready.
         let mut unready = Vec::from_iter(self.reached.iter_mut().filter(|host| host.needs_restart && is_unready(host)));
         if !unready.is_empty() {
@@ -153,7 +164,7 @@ impl Hosts {
             return Ok(());
         }
         Err(format!(
-            "these hosts got no bundle, and no ready node was restarted for new settings:\n  {}\nrun this command \
+            "these hosts got no bundle, and no voting node was restarted for new settings:\n  {}\nrun this command \
              again once they answer. If a host is lost for good, run `unibusctl node remove NAME`, and list a new host \
              for that name",
             Vec::from_iter(self.unreached.values().cloned()).join("\n  ")

@@ -19,10 +19,9 @@ mod restored;
 mod wait;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 
-use unibus_host::files::{CredentialBundle, PUBLIC_MODE, rewrite, warn_if_exposed};
+use unibus_host::files::{CredentialBundle, PUBLIC_MODE, read_credential_text, rewrite, warn_if_exposed};
 use unibus_host::input::address;
 use unibus_proto::reason::Reason;
 
@@ -35,7 +34,7 @@ use super::args::Install;
 use super::ctl::{ClusterView, Completion, Ctl, PARTIAL_EXIT_CODE};
 use super::write_bundle::{self, BundleSource};
 use crate::env::SystemRng;
-use crate::setup::bundle::Bundle;
+use crate::setup::bundle::{self, Bundle};
 use crate::setup::plan::{self, EDITION_FILE, HostList, Ledger, PackOptions};
 
 /// The edition of the bundle that each node is to run from, by the node's name.
@@ -108,7 +107,7 @@ fn install(args: &Install, left: &mut Vec<String>) -> Result<(), String> {
     if !ctl.register_spares(&view)? {
         eprintln!("note: no spares were registered; to let nodes heal a lost disk, run `unibusctl node spares`");
     }
-    hosts.restart_for_new_settings(|name| wait_until_safe_to_restart(&ctl, &hosts, name))?;
+    hosts.restart_for_new_settings(&view.statuses, |name| wait_until_safe_to_restart(&ctl, &hosts, name))?;
     let view = wait_until_running(&ctl, &hosts, &editions)?;
     left.extend(refresh_root_bundle(&ctl, &view, args).err());
     hosts.report_unreached()?;
@@ -171,7 +170,7 @@ fn refresh_root_bundle(ctl: &Ctl, view: &ClusterView, args: &Install) -> Result<
     let is_current = |bundle: &CredentialBundle| {
         let mut nodes = view.members.iter().filter(|member| member.is_present());
         nodes.all(|node| bundle.nodes.contains(&node.client_address))
-            && fs::read_to_string(&ctl.profile.ca).is_ok_and(|trusted| trusted.trim() == bundle.ca.trim())
+            && read_credential_text(&ctl.profile.ca).is_ok_and(|trusted| trusted.trim() == bundle.ca.trim())
     };
     if !file.exists() || bundle.as_ref().is_ok_and(is_current) {
         return Ok(());
@@ -237,9 +236,9 @@ fn edition_of(bundle: &Bundle) -> String {
 /// Makes the admin's profile trust the same authorities as the plan, which differ while they are being replaced.
 fn update_trusted_authorities(ctl: &Ctl, out: &Path) -> Result<(), String> {
     let source = plan::client_ca_file(out).map_err(|error| error.to_string())?;
-    let planned = fs::read(&source).map_err(|error| format!("read {}: {error}", source.display()))?;
+    let planned = bundle::read(&source).map_err(|error| format!("read {}: {error}", source.display()))?;
     let path = &ctl.profile.ca;
-    if fs::read(path).is_ok_and(|trusted| trusted == planned) {
+    if bundle::read(path).is_ok_and(|trusted| trusted == planned) {
         return Ok(());
     }
     rewrite(path, &planned, PUBLIC_MODE).map_err(|error| format!("write {}: {error}", path.display()))?;

@@ -5,8 +5,9 @@ use super::Editions;
 use super::hosts::Hosts;
 use super::wait::wait;
 use crate::commands::ctl::{ClusterView, Ctl, NodeStatus};
+use crate::service::is_storage_shortage;
 
-/// Waits until each node in `editions` runs from that edition, and is ready or lacks nothing but disk space.
+/// Waits until each node in `editions` runs from that edition, and is ready or has only a storage shortage.
 pub(super) fn wait_until_running(ctl: &Ctl, hosts: &Hosts, editions: &Editions) -> Result<ClusterView, String> {
     wait(hosts, "the nodes", || {
         let view = ctl.view()?;
@@ -34,9 +35,8 @@ fn require_running(statuses: &[NodeStatus], editions: &Editions) -> Result<(), S
     for (name, edition) in editions {
         let found = statuses.iter().find(|node| node.name == *name && node.reachable);
         let node = found.ok_or_else(|| describe_silent(name))?;
-        // A full disk is one of the reasons, and comes last.
-        if node.not_ready.len() > usize::from(node.disk_full) {
-            return Err(describe_unready(node, &node.not_ready[0]));
+        if let Some(why) = node.not_ready.iter().find(|why| !is_storage_shortage(why)) {
+            return Err(describe_unready(node, why));
         }
         if node.bundle_edition.as_ref().is_some_and(|loaded| loaded != edition) {
             return Err(format!("{name} has not loaded the new bundle"));
@@ -45,15 +45,23 @@ fn require_running(statuses: &[NodeStatus], editions: &Editions) -> Result<(), S
     Ok(())
 }
 
-/// Fails unless all nodes but `name` are ready and hear each other. A full disk counts here, because the new settings
-/// may be its cause, and must then not spread.
+/// Returns true if the node `name` lacks disk space or file descriptors.
+pub(super) fn has_storage_shortage(statuses: &[NodeStatus], name: &str) -> bool {
+    statuses.iter().any(|node| node.name == name && node.not_ready.iter().any(|why| is_storage_shortage(why)))
+}
+
+/// Fails unless all nodes but `name` are ready and hear each other.
+///
+/// Another node's storage shortage counts, because the new settings may be its cause, and must then not spread. It
+/// does not count if `name` has one too: the new settings may be the remedy, and the nodes would wait for each other.
 fn require_others_sound(statuses: &[NodeStatus], name: &str) -> Result<(), String> {
+    let tolerates_shortage = has_storage_shortage(statuses, name);
     let others = Vec::from_iter(statuses.iter().filter(|node| node.name != name));
     for node in &others {
         if !node.reachable {
             return Err(describe_silent(&node.name));
         }
-        if let Some(why) = node.not_ready.first() {
+        if let Some(why) = node.not_ready.iter().find(|why| !(tolerates_shortage && is_storage_shortage(why))) {
             return Err(describe_unready(node, why));
         }
     }
@@ -90,7 +98,6 @@ mod tests {
             name: format!("n{node_id}"),
             reachable: true,
             not_ready: Vec::new(),
-            disk_full: false,
             bundle_edition: Some("new".into()),
             links: Vec::new(),
         })
@@ -101,7 +108,6 @@ mod tests {
         let mut nodes = ready_nodes();
         let editions: Editions = nodes.iter().map(|node| (node.name.clone(), "new".into())).collect();
         nodes[0].not_ready = vec!["takes no new messages: 3 MiB free".into()];
-        nodes[0].disk_full = true;
 
         assert_eq!(require_running(&nodes, &editions), Ok(()));
         assert_eq!(require_others_sound(&nodes, "n1"), Ok(()));
@@ -111,6 +117,17 @@ mod tests {
 
         nodes[0].not_ready.insert(0, "catching up".into());
         assert_eq!(require_running(&nodes, &editions), Err("n1 is not ready: catching up".into()));
+    }
+
+    #[test]
+    fn nodes_with_full_disks_wait_for_each_other_only_during_a_restart() {
+        let mut nodes = ready_nodes();
+        nodes[0].not_ready = vec!["takes no new messages: 3 MiB free".into()];
+        nodes[1].not_ready = nodes[0].not_ready.clone();
+        assert_eq!(["n1", "n2", "n3"].map(|name| require_others_sound(&nodes, name).is_ok()), [true, true, false]);
+
+        nodes[0].not_ready = vec!["shutting down".into()];
+        assert_eq!(require_others_sound(&nodes, "n2"), Err("n1 is not ready: shutting down".into()));
     }
 
     #[test]
