@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 use unibus_host::backup::{BackupDir, cluster_of, files_of};
+use unibus_host::files::CREDENTIAL_BYTES_MAX;
+use unibus_host::input::bounded;
 use unibus_machine::key::Key;
 use unibus_proto::feature::{FEATURE_LEVEL, FIRST_LEVEL};
 use unibus_proto::id::{ClusterId, GroupId, NodeId};
@@ -258,7 +260,10 @@ async fn write_restored_plan(
         "--ca: the key of the client authority is not a P-256 key; pass the `ca` folder that `unibus-node plan` has \
          created, or omit --ca",
     )?;
-    if let Some(root) = lost_plan(args).and_then(|plan| std::fs::read(plan.join(ROOT_FILE)).ok()) {
+    if let Some(path) = lost_plan(args).map(|plan| plan.join(ROOT_FILE)).filter(|path| path.exists()) {
+        let root = bounded::read_file(&path, CREDENTIAL_BYTES_MAX).map_err(|error| {
+            format!("--ca: read {}: {error}; mend that file, or move it away to restore without it", path.display())
+        })?;
         draft.add_file(ROOT_FILE, &Zeroizing::new(root)).map_err(|error| error.to_string())?;
     }
     let config = StoreConfig {

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut};
 use prost::Message;
 
+use crate::input::bounded;
 use crate::input::text::shell_word;
 pub use new_file::NewFile;
 use unibus_proto::file_hash::{FileHasher, FileSum};
@@ -31,6 +32,8 @@ const MAGIC: &[u8; 8] = b"UNIBBACK";
 const VERSION: u32 = 1;
 const PREFIX_BYTES: usize = 16;
 const HASH_BYTES: usize = 32;
+/// Maximum size of a backup record, in bytes. A record that lists a million files is still smaller.
+const RECORD_BYTES_MAX: usize = 256 << 20;
 
 const FILES_DIR: &str = "files";
 const LOCK_FILE: &str = "lock";
@@ -179,8 +182,7 @@ impl BackupDir {
     }
 
     fn read_record(&self, name: &str) -> Result<BackupRecord, BackupError> {
-        let path = self.record_path(name);
-        decode_record(&path, &fs::read(&path).map_err(io_error("read", &path))?)
+        read_record_file(&self.record_path(name))
     }
 
     /// Reads the record of the backup `name`, or of the newest backup if `name` is `None`. Returns the backup's name
@@ -301,7 +303,7 @@ impl BackupDir {
             let has_own_suffix =
                 [RECORD_SUFFIX, PARTIAL_SUFFIX].iter().any(|suffix| path.to_string_lossy().ends_with(suffix));
             if !has_own_suffix && path.is_file() && read_magic(&path).is_ok_and(|beginning| beginning == MAGIC) {
-                records.push(decode_record(&path, &fs::read(&path).map_err(io_error("read", &path))?)?);
+                records.push(read_record_file(&path)?);
             }
         }
         Ok(records)
@@ -401,6 +403,10 @@ fn encode_record(record: &BackupRecord) -> Vec<u8> {
     let hash = blake3::hash(&out);
     out.put_slice(hash.as_bytes());
     out
+}
+
+fn read_record_file(path: &Path) -> Result<BackupRecord, BackupError> {
+    decode_record(path, &bounded::read_file(path, RECORD_BYTES_MAX).map_err(io_error("read", path))?)
 }
 
 fn decode_record(path: &Path, bytes: &[u8]) -> Result<BackupRecord, BackupError> {

@@ -70,8 +70,7 @@ pub(super) async fn ensure_admin_and_profile(dir: &Path, children: &[&Child]) ->
     let note = stale_identity_warning(&path, &user.user_key).filter(|_| identity.starts_with(dir));
     let profile_path = files::profile_path(&config, &profile_name);
     Profile::new(identity.clone(), ca.clone(), nodes.clone()).save(&profile_path).map_err(|error| error.to_string())?;
-    let current = fs::read_to_string(config.join("current")).unwrap_or_default();
-    let is_default = profile_name == if current.trim().is_empty() { PROFILE_NAME } else { current.trim() };
+    let is_default = profile_name == ctl::read_current_profile(&config).as_deref().unwrap_or(PROFILE_NAME);
     Ok(Admin {
         handle: handle.to_string(),
         user_key: user.user_key,

@@ -15,6 +15,8 @@ use crate::commands::args::Install;
 use crate::commands::ctl::{self, Ctl};
 use crate::commands::plan::print_firewall_ports;
 use crate::env::{SystemClock, SystemRng};
+use crate::setup::bundle;
+use crate::setup::config::read_text;
 use crate::setup::plan::{self, HostList, Ledger, Tuning};
 
 /// Name of the root's credential bundle in the plan.
@@ -73,7 +75,7 @@ pub(super) fn prepare(args: &Install, list: &HostList, ledger: Option<&Ledger>) 
 }
 
 fn choose_handle(args: &Install) -> Result<Handle, String> {
-    let begun = fs::read_to_string(args.out.join(UNFINISHED_FILE)).ok().and_then(|text| text.trim().parse().ok());
+    let begun = read_text(&args.out.join(UNFINISHED_FILE)).ok().and_then(|text| text.trim().parse().ok());
     match (begun, args.admin.clone()) {
         (Some(begun), Some(asked)) if begun != asked => {
             Err(format!("--admin: found {asked}, expected {begun}, with whom this installation has begun"))
@@ -120,7 +122,7 @@ fn create_plan(list: &HostList, admin: &Handle, out: &Path) -> Result<(), String
 fn copy_authority(identity: &Path, out: &Path) -> Result<PathBuf, String> {
     let source = plan::client_ca_file(out).map_err(|error| error.to_string())?;
     let path = identity.with_extension("ca.crt");
-    let copied = fs::read(&source).and_then(|pem| rewrite(&path, &pem, PUBLIC_MODE));
+    let copied = bundle::read(&source).and_then(|pem| rewrite(&path, &pem, PUBLIC_MODE));
     copied.map_err(|error| format!("copy {} to {}: {error}", source.display(), path.display()))?;
     Ok(path)
 }

@@ -7,14 +7,14 @@ use std::path::Path;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use unibus_host::files::{self, CredentialBundle, PUBLIC_MODE, Profile, rewrite};
+use unibus_host::files::{self, CredentialBundle, PUBLIC_MODE, Profile, read_credential_text, rewrite};
 use unibus_proto::restore::marked_in;
 
 use super::list_client_addresses;
 use crate::commands::args::Install;
 use crate::commands::ctl::{self, Completion, Ctl};
 use crate::setup::plan::{self, HostList};
-use crate::setup::tls;
+use crate::setup::{bundle, tls};
 
 /// Adds a profile for a plan whose authorities a restore has created, if no profile trusts them yet. It has the identity
 /// of an existing profile. That profile stays as it is, because the restore may be a rehearsal.
@@ -40,7 +40,7 @@ pub(super) fn add_missing_profile(list: &HostList, out: &Path) -> Result<(), Str
     }
 
     let ca = former.identity.with_file_name(format!("{name}.ca.crt"));
-    let copied = fs::read(&source).and_then(|pem| rewrite(&ca, &pem, PUBLIC_MODE));
+    let copied = bundle::read(&source).and_then(|pem| rewrite(&ca, &pem, PUBLIC_MODE));
     copied.map_err(|error| format!("copy {} to {}: {error}", source.display(), ca.display()))?;
     let identity = former.identity.with_file_name(format!("{name}.identity"));
     let linked = link_identity(&former.identity, &identity);
@@ -73,10 +73,13 @@ fn link_identity(original: &Path, link: &Path) -> io::Result<()> {
 
 /// Returns whether a restore has given the cluster another certificate authority than `bundle` has.
 pub(super) fn has_other_authority(bundle: &CredentialBundle, ctl: &Ctl) -> bool {
-    let last_restore = |pem: &[u8]| {
-        CertificateDer::pem_slice_iter(pem).flatten().filter_map(|authority| marked_in(&authority).pop()).max()
+    let last_restore = |pem: &str| {
+        CertificateDer::pem_slice_iter(pem.as_bytes())
+            .flatten()
+            .filter_map(|authority| marked_in(&authority).pop())
+            .max()
     };
-    fs::read(&ctl.profile.ca).is_ok_and(|trusted| last_restore(&trusted) != last_restore(bundle.ca.as_bytes()))
+    read_credential_text(&ctl.profile.ca).is_ok_and(|trusted| last_restore(&trusted) != last_restore(&bundle.ca))
 }
 
 /// Opens the closed cluster with `unibusctl trust open`, which asks the operator.

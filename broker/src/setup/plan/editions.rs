@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use unibus_broker_core::certificates::bundle::Bundle;
+use unibus_broker_core::certificates::bundle::{self, Bundle};
 use unibus_proto::signed::sha256;
 
 use super::error::PlanError;
@@ -44,8 +44,8 @@ pub(crate) fn describe_lag(ledger: &Ledger, ca: &Path, bundle: &Bundle) -> Resul
 
 fn read_editions(ca: &Path) -> Result<Vec<String>, PlanError> {
     let path = ca.join(PLAN_EDITIONS_FILE);
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Ok(text.split_whitespace().map(String::from).collect()),
+    match bundle::read(&path) {
+        Ok(bytes) => Ok(String::from_utf8_lossy(&bytes).split_whitespace().map(String::from).collect()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(PlanError::Ledger { path, cause: error.to_string() }),
     }

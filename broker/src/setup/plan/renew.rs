@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 use clap::ValueEnum;
 use rcgen::KeyPair;
-use unibus_broker_core::certificates::bundle::Bundle;
+use unibus_broker_core::certificates::bundle::{self, Bundle};
 use unibus_broker_core::certificates::certs::Authority;
 use unibus_broker_core::certificates::tls;
 use unibus_proto::id::{ClusterId, NodeId};
@@ -128,8 +128,7 @@ fn copy_authorities(out: &Path, to: &Path) -> Result<PathBuf, PlanError> {
     create_dir(&to)?;
     for name in staging::list_file_names(&from)? {
         let path = from.join(&name);
-        let bytes = fs::read(&path).map(zeroize::Zeroizing::new);
-        let bytes = bytes.map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
+        let bytes = bundle::read(&path).map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
         write_file(&to.join(&name), &bytes)?;
     }
     Ok(to)
@@ -230,8 +229,7 @@ pub(super) fn create_first_authorities(
         load_authorities(cluster, earlier, generation)?;
         for ending in ["key", "crt"] {
             let path = authority_file_path(earlier, AUTHORITY_NAMES[1], generation, ending);
-            let read = fs::read(&path).map(zeroize::Zeroizing::new);
-            let bytes = read.map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
+            let bytes = bundle::read(&path).map_err(|error| PlanError::Ledger { path, cause: error.to_string() })?;
             replace_file(&authority_file_path(ca, AUTHORITY_NAMES[1], 1, ending), &bytes)?;
         }
     }

@@ -11,6 +11,7 @@ use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
 
 use super::Forward;
+use crate::base::input::{CONFIG_BYTES_MAX, read_file};
 use crate::base::output::hex;
 use crate::gate::Gate;
 
@@ -35,7 +36,7 @@ impl Position {
     /// Reads a position from `file`. Returns `None` if the file is missing or damaged.
     pub fn load(file: &Path) -> Option<Self> {
         let (room, history, sequence, time_ms): (String, u64, u64, u64) =
-            serde_json::from_slice(&fs::read(file).ok()?).ok()?;
+            serde_json::from_slice(&read_file(file, CONFIG_BYTES_MAX).ok()?).ok()?;
         Some(Self { room: room.parse().ok()?, history, sequence: Sequence(sequence), time_ms })
     }
 

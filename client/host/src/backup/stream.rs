@@ -8,16 +8,14 @@ use std::path::{Path, PathBuf};
 use tar::{Archive, Entry, Header};
 
 use super::{
-    BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_SUFFIX, backup_start_ms, decode_record,
-    encode_record, files_of, io_error, is_foreign_file,
+    BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_BYTES_MAX, RECORD_SUFFIX, backup_start_ms,
+    decode_record, encode_record, files_of, io_error, is_foreign_file,
 };
 use unibus_proto::file_hash::{FileHasher, FileSum};
 use unibus_proto::v1::BackupRecord;
 
 /// Size of a tar block, in bytes.
 const BLOCK_BYTES: u64 = 512;
-/// Maximum size of a backup record, in bytes. A record that lists a million files is still smaller.
-const RECORD_BYTES_MAX: u64 = 256 << 20;
 
 /// Writes a backup to a stream.
 #[derive(Debug)]
@@ -178,7 +176,10 @@ impl Streamed {
         let Some(file) = place.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
         if let Some(name) = file.strip_suffix(RECORD_SUFFIX) {
             let mut bytes = Vec::new();
-            entry.take(RECORD_BYTES_MAX).read_to_end(&mut bytes).map_err(|error| stream_read_error(path, error))?;
+            entry
+                .take(RECORD_BYTES_MAX as u64)
+                .read_to_end(&mut bytes)
+                .map_err(|error| stream_read_error(path, error))?;
             if !is_foreign_file(name, &bytes) {
                 self.records.insert(name.into(), decode_record(&path.join(file), &bytes)?);
             }

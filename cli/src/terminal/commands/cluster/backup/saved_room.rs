@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -34,6 +34,7 @@ use super::PROGRESS_INTERVAL;
 use super::ids::SavedIds;
 use super::offline::BackupContents;
 use crate::base::exit::{Failure, Result};
+use crate::base::input::{FILE_BYTES_MAX, read_file};
 use crate::base::output::{Output, bytes};
 
 /// Number of bytes that are read from a segment file at a time.
@@ -482,7 +483,7 @@ impl<'a> Snapshot<'a> {
             let sum = parse_file_sum(file.length, &file.hash)?;
             let path = self.backups.path(sum);
             self.verify_once(sum)?;
-            let whole = Bytes::from(fs::read(&path)?);
+            let whole = Bytes::from(read_file(&path, FILE_BYTES_MAX)?);
             let (head, mut at) = (&whole[..rows::HEADER_BYTES.min(whole.len())], rows::HEADER_BYTES);
             rows::check_header(self.owner, head)
                 .map_err(|found| damaged_file_error(&path, found, "rows of this group"))?;

@@ -1,13 +1,12 @@
 //! The command `service rotate`, which replaces the secret of a service or an agent.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
 use unibus_client::e2e::Trust;
 use unibus_client::state::{Entry, RoomState, StateKind};
 use unibus_client::{Client, Credentials, EndedDevices, Ending, ErrorCode, Handover, Unibus, is_keeper};
-use unibus_host::files::{CredentialBundle, Identity, trust_path};
+use unibus_host::files::{CredentialBundle, Identity, read_credential_text, trust_path};
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Room, User, UserStatus};
 
@@ -114,7 +113,7 @@ fn confirm_other_authorities(
         SecretDestination::Bundle(path) => confirm_bundle(path)?,
         SecretDestination::Identity(path) => {
             let profile = ProfileStore::of_user()?.load(args.name.as_str())?;
-            bundle::confirm_other_authority(cx, path, &fs::read_to_string(profile.ca).unwrap_or_default())?;
+            bundle::confirm_other_authority(cx, path, &read_credential_text(&profile.ca).unwrap_or_default())?;
         }
     }
     confirm_bundle(keeper_file)
