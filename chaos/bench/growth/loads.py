@@ -25,15 +25,22 @@ async def for_each(count: int, call: Callable[[int], Awaitable[object]]) -> None
     await asyncio.gather(*[work() for _ in range(TASKS)])
 
 
-async def change_members(bus: unibus.Bus, count: int) -> None:
-    """Adds and removes one user in turn, so that the room's past grows while its audience does not."""
+async def visit_room(bus: unibus.Bus, users: list[str]) -> None:
+    """Adds and removes each user in turn, so that the room's past grows while its audience does not."""
     room = await bus.room("room")
-    for number in range(count):
-        if number % 2 == 0:
-            await room.add_member("visitor")
-        else:
-            await room.remove_member("visitor")
-        await room.publish(str(number))
+    for user in users:
+        await room.add_member(user)
+        await room.publish("added")
+        await room.remove_member(user)
+        await room.publish("removed")
+
+
+async def change_members(bus: unibus.Bus, count: int) -> None:
+    await visit_room(bus, ["visitor"] * (count // 2))
+
+
+async def change_first_time_members(bus: unibus.Bus, count: int) -> None:
+    await visit_room(bus, [f"u{number}" for number in range(count // 2)])
 
 
 async def make_dead_letters(bus: unibus.Bus, count: int) -> None:
