@@ -21,9 +21,9 @@ use std::collections::btree_map::Entry;
 
 use prost::Message;
 use unibus_proto::code::ErrorCode;
-use unibus_proto::fields::{invalid, parse, reject, require, room_not_found};
+use unibus_proto::fields::{invalid, parse, reject, require, require_at_most, room_not_found};
 use unibus_proto::id::{DeviceId, Handle, ProducerId, RoomId};
-use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, SEAL_BYTES_MAX};
+use unibus_proto::limits::{BATCH_MESSAGES_MAX, BODY_BYTES_MAX, KEYRING_BYTES_MAX, SEAL_BYTES_MAX};
 use unibus_proto::log::{GroupOutcome, PublishBatch, PublishGroup, PublishReply};
 use unibus_proto::position::Sequence;
 use unibus_proto::reason::Reason;
@@ -524,6 +524,10 @@ fn check_keys(
     keys: &mut KeyringUseCache,
     sealed: &SealedBody,
 ) -> Result<(), Reject> {
+    // Older nodes call such a message stale, and all replicas must give the same answer.
+    if group.feature_level >= ENVELOPES_LEVEL {
+        require_at_most(sealed.ticket.len(), KEYRING_BYTES_MAX, "bytes of a ticket")?;
+    }
     require(!recovery::was_restored_since(group, sealed.history), stale_epoch_error)?;
     require(keys.has_keys_for(rows, group, (id, room), device, sealed), stale_epoch_error)?;
     let height = sealed.roster_height.filter(|_| group.feature_level >= LETTER_ROSTERS_LEVEL);

@@ -6,7 +6,7 @@ use unibus_machine::key::Key;
 use unibus_machine::level::ENDED_INVITATIONS_LEVEL;
 use unibus_machine::level::{ENVELOPES_LEVEL, GUESTS_LEVEL, KEYRINGS_LEVEL};
 use unibus_proto::id::DeviceId;
-use unibus_proto::limits::{BODY_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
+use unibus_proto::limits::{BODY_BYTES_MAX, KEYRING_BYTES_MAX, KEYRINGS_PER_DAY_MAX, LETTERS_GRACE, SEAL_BYTES_MAX};
 use unibus_proto::log::proposal::Command;
 use unibus_proto::log::reply::Reply;
 use unibus_proto::log::*;
@@ -459,6 +459,18 @@ fn the_seal_does_not_count_towards_the_size_limit() {
     scene.log.answer(Command::FeatureLevel(FeatureLevel { level: ENVELOPES_LEVEL }));
     assert_eq!(scene.say(of_size(BODY_BYTES_MAX + (20 << 10))), "stored", "an envelope has the headers too");
     assert_eq!(scene.say(of_size(BODY_BYTES_MAX + SEAL_BYTES_MAX)), "INVALID");
+}
+
+#[test]
+fn a_ticket_beyond_its_limit_is_invalid_since_a_retry_cannot_help() {
+    let mut scene = Scene::new();
+    let id = scene.put();
+    let of_size = |bytes: usize| SealedBody { ticket: vec![0; bytes].into(), ..sealed(id, 1, "") };
+    assert_eq!(scene.say(of_size(KEYRING_BYTES_MAX + 1)), "EPOCH_STALE", "older nodes answer so");
+
+    scene.log.answer(Command::FeatureLevel(FeatureLevel { level: ENVELOPES_LEVEL }));
+    assert_eq!(scene.say(of_size(KEYRING_BYTES_MAX)), "stored");
+    assert_eq!(scene.say(of_size(KEYRING_BYTES_MAX + 1)), "INVALID");
 }
 
 #[test]
