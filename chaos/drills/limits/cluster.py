@@ -1,9 +1,13 @@
 """The limits of clusters, rooms and policies."""
 
 import os
+from dataclasses import replace
+from typing import Any
 
-from rpc import message, new_user, of_encoded_size, sha256, unknown_field
-from stage import LARGE, WITHOUT_ROOT, Stage
+from outcomes import Refused
+from page import value
+from rpc import batches, message, new_user, of_encoded_size, sha256, unknown_field
+from stage import APPLY, LARGE, Stage
 from trials import Add, fills, refuses, unreached
 
 
@@ -52,7 +56,11 @@ unreached(
 )
 
 
-@fills("ROOM_MEMBERS_MAX", "10000 members", WITHOUT_ROOT)
+def apply_members(stage: Stage, count: int) -> None:
+    stage.apply("[rooms.other.members]\nadmin='admin'\n", (f"a{number}='member'" for number in range(count - 1)))
+
+
+@fills("ROOM_MEMBERS_MAX", "10,?000", replace(APPLY, has_root=False), apply_members)
 def members(stage: Stage) -> Add:
     room = stage.admin.call("CreateRoom", **stage.admin.new_room("crowd")).room
 
@@ -62,16 +70,36 @@ def members(stage: Stage) -> Add:
         users = [new_user(f"u{number}") for number in numbers if number > 0]
         stage.admin.call_each("AddUser", users)
         for user in users:
-            event = stage.admin.roster_event(
-                room_id=room.room_id,
-                height=room.roster_height + 1,
-                previous_hash=room.roster_hash,
+            room = stage.admin.change_roster(
+                room,
                 op="ROSTER_OP_ADD",
                 subject_user=user["handle"],
                 subject_key_fingerprint=sha256(user["user_key"]),
                 role="ROOM_ROLE_MEMBER",
             )
-            room = stage.admin.call("AppendRoster", **event).room
+
+    return add
+
+
+@fills("INVITATION_EVENTS_MAX", "more than 10000 times")
+def changes_after_an_invitation(stage: Stage) -> Add:
+    def read_room() -> Any:
+        return stage.admin.call("GetRoom", room={"room_id": stage.room}).room
+
+    invited_at = read_room().roster_height
+    for user in ("early", "late"):
+        stage.write(user, stage.ctl("user", "invite", user, "--room", "plain"))
+
+    def add(numbers: range) -> None:
+        room = read_room()
+        while room.roster_height - invited_at < numbers.stop:
+            policy = {"persist": True, "retention": {"max_bytes": (1 << 30) + room.roster_height}}
+            room = stage.admin.change_roster(room, op="ROSTER_OP_POLICY", policy=policy)
+
+        user = "late" if numbers.start else "early"
+        output = stage.run("unibusctl", "join", user, "--name", user)
+        if read_room().members == room.members:
+            raise Refused(output)
 
     return add
 
@@ -99,6 +127,19 @@ def rooms_of_a_subscription(stage: Stage) -> Add:
     def add(numbers: range) -> None:
         stage.admin.call_each("CreateRoom", (stage.admin.new_room(f"many.r{number}") for number in numbers))
         stage.admin.subscribe(filter="many.>", start={"latest": {}}).cancel()
+
+    return add
+
+
+@fills("EPHEMERAL_ROOMS_PER_NODE_MAX", "100000 ephemeral rooms", LARGE)
+def ephemeral_rooms(stage: Stage) -> Add:
+    kept = []
+
+    def add(numbers: range) -> None:
+        for batch in batches(numbers, value("ROOMS_PER_SUBSCRIPTION_MAX")):
+            subjects = (f"from{batch.start}.r{number}" for number in batch)
+            stage.admin.call_each("CreateRoom", (stage.admin.new_room(name, is_stored=False) for name in subjects))
+            kept.append(stage.admin.subscribe(filter=f"from{batch.start}.>", start={"latest": {}}))
 
     return add
 

@@ -1,14 +1,19 @@
 """The limits of connections, streams, pages and tokens."""
 
 import copy
+import select
 import socket
 import ssl
 import struct
+import threading
+from collections import deque
+from contextlib import suppress
 from dataclasses import replace
+from itertools import cycle
 from typing import Any
 
 from outcomes import Failed, Refused
-from page import value
+from page import KIB, value
 from rpc import User, path_of
 from stage import LARGE, WITHOUT_ROOT, Stage
 from trials import Add, cuts, fills, refuses
@@ -35,6 +40,14 @@ def add_connections(stage: Stage, numbers: range) -> None:
             raise
 
 
+def open_tls(stage: Stage) -> ssl.SSLSocket:
+    """Opens a connection to the node without a gRPC library."""
+    context = ssl.create_default_context(cafile=stage.node.ca)
+    context.set_alpn_protocols(["h2"])
+    host, port = stage.node.address.split(":")
+    return context.wrap_socket(socket.create_connection((host, int(port)), 20), server_hostname=host)
+
+
 def subscribe(user: User) -> Any:
     return user.subscribe(filter="plain", start={"latest": {}}, heartbeat_ms=60_000)
 
@@ -58,6 +71,69 @@ def connections(stage: Stage) -> Add:
 @fills("CONNECTIONS_PER_USER_MAX", "has 64 connections")
 def connections_of_a_user(stage: Stage) -> Add:
     return lambda numbers: add_connections(stage, numbers)
+
+
+@fills("NOT_SIGNED_IN_MAX", "closed at once")
+def connections_without_sign_in(stage: Stage) -> Add:
+    def add(numbers: range) -> None:
+        try:
+            for _ in numbers:
+                stage.enter_context(open_tls(stage))
+        except (ConnectionError, ssl.SSLEOFError) as error:
+            stage.admin.call("WhoAmI")
+            raise Refused(f"the connection was closed at once: {error}") from None
+
+    assert stage.admin
+    return add
+
+
+def relay_from(stage: Stage, source: str) -> str:
+    """Returns an address that passes one connection on to the node, from the loopback address `source`."""
+    listener = stage.enter_context(socket.create_server(("127.0.0.1", 0)))
+    host, port = stage.node.address.split(":")
+
+    def relay() -> None:
+        with (
+            suppress(OSError),
+            listener.accept()[0] as client,
+            socket.create_connection((host, int(port)), source_address=(source, 0)) as node,
+        ):
+            for end in (client, node):
+                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)
+            while data := (sender := select.select([client, node], [], [])[0][0]).recv(64 * KIB):
+                (node if sender is client else client).sendall(data)
+
+    threading.Thread(target=relay, daemon=True).start()
+    return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def add_challenges(stage: Stage, source_count: int, weight: int) -> Add:
+    """Asks for challenges from so many addresses, and then answers the oldest. Each counts as `weight` items."""
+    sources = [copy.copy(stage.admin) for _ in range(source_count)]
+    for number, source in enumerate(sources):
+        source.channel = stage.node.connect(relay_from(stage, f"127.0.0.{number + 2}"))
+        source.call("WhoAmI")
+    turns = cycle(sources)
+    challenges: deque[Any] = deque()
+
+    def add(numbers: range) -> None:
+        challenges.extend(next(turns).call("Challenge") for _ in numbers[::weight])
+        stage.admin.sign_in(challenge=challenges.popleft())
+        # The answer has freed a place.
+        challenges.append(next(turns).call("Challenge"))
+
+    return add
+
+
+@fills("CHALLENGES_MAX", "nonce|challenge")
+def challenges_of_a_node(stage: Stage) -> Add:
+    # With eleven addresses, none reaches its own limit.
+    return add_challenges(stage, source_count=11, weight=1)
+
+
+@fills("CHALLENGES_MAX", "nonce|challenge")
+def challenges_of_an_address(stage: Stage) -> Add:
+    return add_challenges(stage, source_count=1, weight=10)
 
 
 @fills("USERS_PER_CONNECTION_MAX", "64 users", WITHOUT_ROOT)
@@ -95,15 +171,9 @@ def streams(stage: Stage, count: int) -> int:
         "authorization": stage.admin.authorization,
     }
     headers = b"".join(b"\0" + literal(name) + literal(text) for name, text in fields.items())
-    context = ssl.create_default_context(cafile=stage.node.ca)
-    context.set_alpn_protocols(["h2"])
-    host, port = stage.node.address.split(":")
 
     ended = 0
-    with (
-        context.wrap_socket(socket.create_connection((host, int(port)), 20), server_hostname=host) as tls,
-        tls.makefile("rb") as answers,
-    ):
+    with open_tls(stage) as tls, tls.makefile("rb") as answers:
         tls.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0, 0))
         for first in range(0, count, 512):
             # The answer to the ping follows the resets of the streams before it.

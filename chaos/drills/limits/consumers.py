@@ -60,7 +60,16 @@ def put_filters(users: list[User], numbers: range) -> None:
         users[number % len(users)].call("ChangeFilter", filter=f"f{number}.>", name=f"c{number}", kind="KIND_PUT")
 
 
-@fills("CONSUMERS_PER_USER_MAX", "64")
+def apply_consumers(stage: Stage, count: int) -> None:
+    assert stage.room
+    stage.apply("[rooms.plain]\nencrypted = false\n", (f"[rooms.plain.consumers.a{number}]" for number in range(count)))
+
+
+def apply_filters(stage: Stage, count: int) -> None:
+    stage.apply("", (f"[consumers.'a{number}.>'.a{number}]" for number in range(count)))
+
+
+@fills("CONSUMERS_PER_USER_MAX", "64", at_once=apply_consumers)
 def consumers(stage: Stage) -> Add:
     return lambda numbers: [put(stage, name=f"c{number}") for number in numbers]
 
@@ -89,14 +98,24 @@ def page_of_dead_letters(stage: Stage, count: int) -> int:
     return len(stage.admin.call("ListDead", **CONSUMER).messages)
 
 
-@cuts("REASON_CHARS_MAX")
-def reason(stage: Stage, count: int) -> int:
+def stored_length(stage: Stage, reason: str) -> int:
+    """Fails a job for a reason, and returns how many of its characters the dead letter has."""
     put(stage)
-    job = settle_new_jobs(stage, 1, "OUTCOME_TERM", reason="é" * count)
+    job = settle_new_jobs(stage, 1, "OUTCOME_TERM", reason=reason)
     return len(stage.admin.call("ListDead", **CONSUMER, from_sequence=job).messages[0].reason)
 
 
-@fills("FILTERS_PER_USER_MAX", "64")
+@cuts("REASON_CHARS_MAX")
+def plaintext_reason(stage: Stage, count: int) -> int:
+    return stored_length(stage, "é" * count)
+
+
+@cuts("SEALED_REASON_CHARS_MAX")
+def encrypted_reason(stage: Stage, count: int) -> int:
+    return stored_length(stage, "encrypted:".ljust(count, "A"))
+
+
+@fills("FILTERS_PER_USER_MAX", "64", at_once=apply_filters)
 def filters_of_a_user(stage: Stage) -> Add:
     return lambda numbers: put_filters([stage.admin], numbers)
 
@@ -129,6 +148,7 @@ def deliveries(stage: Stage, count: int) -> None:
 
 
 @refuses("ACK_WAIT_MS_MAX", "43200000")
+@refuses("ACK_WAIT_MS_MIN", "1000")
 def ack_wait(stage: Stage, ms: int) -> None:
     put(stage, settings={"ack_wait_ms": ms})
 

@@ -4,14 +4,11 @@ import json
 from pathlib import Path
 
 from outcomes import Refused
-from page import MIB, value
+from page import value
 from rpc import shares
-from stage import Setup, Stage, free_ports
+from stage import APPLY, Stage, free_ports
 from trials import refuses
 from web import start_gate
-
-# The TOML parser builds a tree of the whole file. limits.md states this bound.
-APPLY = Setup(program_memory=1536 * MIB)
 
 
 def invitation(stage: Stage) -> str:

@@ -18,7 +18,7 @@ console = cache(Console)
 @cache
 def mcp_server(stage: Stage) -> "Popen[bytes]":
     assert stage.room
-    return stage.start("mcp")
+    return stage.start("mcp", "--locks", "plain")
 
 
 def ask_mcp(stage: Stage, *line: bytes | Filler) -> Any:
@@ -42,10 +42,16 @@ def initialize_mcp(stage: Stage) -> None:
     ask_mcp(stage, mcp_request("initialize", protocolVersion="2025-06-18", capabilities={}, clientInfo=client))
 
 
-def history(stage: Stage, limit: int) -> list[Any]:
+def call_tool(stage: Stage, tool: str, **arguments: Any) -> Any:
     initialize_mcp(stage)
-    result = ask_mcp(stage, mcp_request("tools/call", name="history", arguments={"room": "plain", "limit": limit}))
-    return list(result["structuredContent"]["messages"])
+    result = ask_mcp(stage, mcp_request("tools/call", name=tool, arguments=arguments))
+    if result.get("isError"):
+        raise Refused(result["content"][0]["text"])
+    return result["structuredContent"]
+
+
+def history(stage: Stage, limit: int) -> list[Any]:
+    return list(call_tool(stage, "history", room="plain", limit=limit)["messages"])
 
 
 @refuses("LINES_BYTES_MAX", "4 MiB|4194304")
@@ -82,7 +88,7 @@ def webhook(stage: Stage, size: int) -> None:
     gate(stage).send("POST", "/hooks/h", Filler(size), headers={"authorization": f"Bearer {HOOK_SECRET}"})
 
 
-@refuses("LIMIT_MAX", "1,?000")
+@refuses("LIMIT_MAX in gate/read.rs", "1,?000")
 def messages_of_a_get(stage: Stage, count: int) -> None:
     gate(stage).send("GET", f"/rooms/web?limit={count}")
 
@@ -121,6 +127,17 @@ def mcp_values(stage: Stage, count: int) -> None:
     initialize_mcp(stage)
     # The request has 13 names and values around the elements of the list.
     ask_mcp(stage, mcp_request("ping", _meta={"list": [0] * (count - 13)}))
+
+
+@refuses("LIMIT_MAX in mcp/arguments.rs", "0 to 100")
+def mcp_limit(stage: Stage, count: int) -> None:
+    history(stage, count)
+
+
+@refuses("WAIT_SECONDS_MAX", "0 to 600")
+def mcp_wait(stage: Stage, seconds: int) -> None:
+    # The lock is free, so the call returns at once.
+    call_tool(stage, "lock", room="plain", name=stage.new_name(), wait_seconds=seconds)
 
 
 @cuts("TEXT_CHARS_MAX")

@@ -10,7 +10,19 @@ from outcomes import Failed, Refused
 from stage import Stage
 from trials import TRIALS, UNREACHED, Trial
 
-SUBJECTS = ("messages", "cluster", "users", "consumers", "state", "connections", "files", "front_ends", "memory")
+SUBJECTS = (
+    "messages",
+    "encryption",
+    "cluster",
+    "users",
+    "access",
+    "consumers",
+    "state",
+    "connections",
+    "files",
+    "front_ends",
+    "memory",
+)
 
 
 def passes(trial: Trial) -> bool:

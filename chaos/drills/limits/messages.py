@@ -4,9 +4,10 @@ import os
 from typing import Any
 
 from outcomes import Refused
-from page import MIB, value
+from page import KIB, MIB, value
 from rpc import batches, message, now_ms, shares, unknown_field
 from stage import Stage
+from state import write
 from trials import Add, cuts, fills, refuses, unreached
 
 
@@ -96,6 +97,7 @@ def lines_id(stage: Stage, size: int) -> None:
 
 
 @refuses("MESSAGE_ID_LIFETIME", "24 hours")
+@refuses("MESSAGE_ID_LIFETIME_MIN", "2 minutes")
 def id_window(stage: Stage, ms: int) -> None:
     stage.ctl("room", "create", stage.new_name(), "--id-window", f"{ms}ms")
 
@@ -137,3 +139,35 @@ def request_items(stage: Stage, count: int) -> None:
     stage.admin.call_encoded(
         "FindWork", request + message("FindWorkRequest", parked_room_ids=[b""]).SerializeToString() * count
     )
+
+
+@refuses("SHOWN_ID_BYTES_MAX", "1040")
+def id_of_a_scheduled_message(stage: Stage, size: int) -> None:
+    write(stage, stage.room, stage.new_name(), kind="SCHEDULE", timetable={"after_ms": 3_600_000}, id="i" * size)
+
+
+@cuts("PAGE_BYTES_MAX")
+def page_bytes(stage: Stage, size: int) -> int:
+    """Publishes messages of so many bytes in all. A page ends with a whole message, so its size is rounded up."""
+    message_bytes = 64 * KIB
+    room = stage.create_room(stage.new_name(), "--plaintext")
+    for share in shares(size, message_bytes):
+        stage.admin.publish(room, [{"body": bytes(share)}])
+    answer = stage.admin.call("FetchRange", room={"room_id": room}, from_sequence=1, count_max=value("PAGE_MAX"))
+    return -(-int(answer.ByteSize()) // message_bytes) * message_bytes
+
+
+for budget in ("IN_FLIGHT_BYTES_MAX", "COMMAND_BYTES_IN_FLIGHT_MAX"):
+    unreached(
+        budget,
+        "the node commits requests while they arrive, so no client can put an exact amount in flight",
+        "broker/core/src/shard/budget.rs",
+        "p12_a_budget_refuses_beyond_its_bound_and_recovers",
+    )
+
+unreached(
+    "ERASING_MAX",
+    "the node wipes erased messages while more are erased, so no client can make an exact number wait",
+    "raft-store/machine/tests/machine/deletion.rs",
+    "erases_beyond_the_limit_wait_for_the_wipe",
+)

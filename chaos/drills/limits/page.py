@@ -9,7 +9,9 @@ KIB, MIB = 1 << 10, 1 << 20
 # Sizes are read as bytes, and times as milliseconds.
 UNITS = {"": 1, "bytes": 1, "KiB": KIB, "MiB": MIB, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
 # The first heading of a table says whether its rows are limits on what a user brings.
-IS_LIMIT = {"Maximum": True, "Kept": False, "Timeout": False, "Quantity": False}
+IS_LIMIT = {"Maximum": True, "Minimum": True, "Kept": False, "Internal bound": False, "Timeout": False}
+# The heading of the generated table, in which each new constant appears until somebody gives it a row elsewhere.
+GENERATED = "Quantity"
 
 
 @dataclass(frozen=True)
@@ -17,6 +19,11 @@ class Limit:
     constant: str
     file: str
     value: int
+    is_minimum: bool
+
+    def beyond(self) -> tuple[int, int]:
+        """Returns the values that are one beyond the limit, and a hundred times beyond it."""
+        return (self.value - 1, self.value // 100) if self.is_minimum else (self.value + 1, self.value * 100)
 
     def is_named(self, name: str) -> bool:
         """A name is that of the constant. Where that is not unique, ` in ` and the end of its file's path follow."""
@@ -24,16 +31,24 @@ class Limit:
         return constant == self.constant and self.file.endswith(file)
 
 
+def is_bound(constant: str, description: str) -> bool:
+    """Tells the limits in the generated table from its periods, defaults and fixed sizes."""
+    first_words = ("Maximum", "Minimum", "Longest", "Shortest", "Highest", "Lowest")
+    return constant.endswith(("_MAX", "_MIN")) or description.startswith(first_words)
+
+
 def read_limits() -> list[Limit]:
     limits = []
     for table in re.findall(r"(?:^\|.*\n)+", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE):
-        headings, _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
-        if headings[0] not in IS_LIMIT:
-            raise SystemExit(f"limits.md: found a table headed {headings[0]!r}, expected one of {', '.join(IS_LIMIT)}")
-        for _, value, source in rows if IS_LIMIT[headings[0]] else []:
-            number, _, unit = value.partition(" ")
+        (heading, *_), _, *rows = ([cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines())
+        if heading not in (known := [*IS_LIMIT, GENERATED]):
+            raise SystemExit(f"limits.md: found a table headed {heading!r}, expected one of {', '.join(known)}")
+        for description, value, source in rows:
             constant, *file = re.findall("`(.*?)`", source)
-            limits.append(Limit(constant, "".join(file), int(number.replace(",", "")) * UNITS[unit]))
+            if is_bound(constant, description) if heading == GENERATED else IS_LIMIT[heading]:
+                number, _, unit = value.partition(" ")
+                size = int(number.replace(",", "")) * UNITS[unit]
+                limits.append(Limit(constant, "".join(file), size, constant.endswith("_MIN")))
     return limits
 
 
@@ -60,3 +75,11 @@ def host_memory() -> tuple[int, int]:
 
 
 RECOMMENDED_MEMORY, MINIMUM_MEMORY = host_memory()
+
+
+def memory_with_state(size: int) -> int:
+    """Returns the memory that sizing.md asks for a node with `size` bytes of keys, locks and schedules."""
+    stated = re.search(r"add (\d+) times their size", (ROOT / "docs/operating/sizing.md").read_text())
+    if not stated:
+        raise SystemExit("sizing.md: found no rule for the memory of keys, expected `add N times their size`")
+    return MINIMUM_MEMORY + int(stated[1]) * size

@@ -120,11 +120,11 @@ class Node:
         self._closing = closing
         self.channel = self.connect()
 
-    def connect(self) -> Any:
-        """Returns a channel with a connection of its own."""
+    def connect(self, relay: str = "") -> Any:
+        """Returns a channel with a connection of its own, which goes through the address `relay` if that is given."""
         options = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
         credentials = grpc.ssl_channel_credentials(self.ca.read_bytes())
-        return self._closing.enter_context(grpc.secure_channel(self.address, credentials, options))
+        return self._closing.enter_context(grpc.secure_channel(relay or self.address, credentials, options))
 
 
 class Device:
@@ -172,8 +172,8 @@ class User:
         user.sign_in()
         return user
 
-    def sign_in(self, lifetime_ms: int = 0) -> None:
-        challenge = self.call("Challenge")
+    def sign_in(self, lifetime_ms: int = 0, challenge: Any = None) -> None:
+        challenge = challenge or self.call("Challenge")
         claims = message(
             "TokenClaims",
             user=self.name,
@@ -214,14 +214,19 @@ class User:
             "actor": self.actor,
         }
 
-    def new_room(self, subject: str, unknown_fields: bytes = b"") -> dict[str, Any]:
-        """Returns the fields of a request that creates a stored plaintext room."""
+    def change_roster(self, room: Any, **fields: Any) -> Any:
+        """Appends an event to the roster of a room, and returns the changed room."""
+        place = {"room_id": room.room_id, "height": room.roster_height + 1, "previous_hash": room.roster_hash}
+        return self.call("AppendRoster", **self.roster_event(**place, **fields)).room
+
+    def new_room(self, subject: str, unknown_fields: bytes = b"", is_stored: bool = True) -> dict[str, Any]:
+        """Returns the fields of a request that creates a plaintext room."""
         return self.roster_event(
             unknown_fields,
             room_id=os.urandom(16),
             op="ROSTER_OP_CREATE",
             subject=subject,
-            policy={"persist": True},
+            policy={"persist": is_stored},
             subject_user=self.name,
             subject_key_fingerprint=sha256(public(self.key)),
             role="ROOM_ROLE_ADMIN",

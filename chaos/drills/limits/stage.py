@@ -5,6 +5,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
@@ -13,7 +14,7 @@ from typing import IO, Any
 
 from dev_cluster import DevCluster
 from outcomes import Failed, Refused
-from page import MINIMUM_MEMORY, RECOMMENDED_MEMORY, ROOT
+from page import MIB, MINIMUM_MEMORY, RECOMMENDED_MEMORY, ROOT
 from rpc import Node, User
 from watchdog import Watchdog
 
@@ -36,6 +37,8 @@ USUAL = Setup()
 # For trials that keep many things on the node at once.
 LARGE = Setup(node_memory=RECOMMENDED_MEMORY)
 WITHOUT_ROOT = Setup(has_root=False)
+# The TOML parser of `apply` builds a tree of the whole file. limits.md states this bound.
+APPLY = Setup(program_memory=1536 * MIB)
 
 
 def free_ports() -> str:
@@ -147,6 +150,10 @@ class Stage(ExitStack):
         """Runs `unibusctl` as the cluster's admin."""
         assert self.cluster
         return self.run("unibusctl", *arguments, stdin=stdin, **variables)
+
+    def apply(self, head: str, lines: Iterable[str]) -> None:
+        """Runs `unibusctl apply` with a file that begins with `head`."""
+        self.ctl("apply", self.write("org.toml", head + "\n".join(lines)))
 
     def run(self, *command: object, stdin: Path | None = None, **variables: str) -> str:
         """Runs a program to its end, and returns its output."""

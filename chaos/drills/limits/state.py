@@ -4,14 +4,18 @@ import os
 from typing import Any
 
 from outcomes import Failed
-from page import KIB, MIB, value
+from page import KIB, MIB, memory_with_state, value
 from rpc import batches
-from stage import LARGE, Stage
+from stage import Setup, Stage
 from trials import Add, fills, refuses
 
 # The size with which each key of `fill_bytes` counts, and the part of it that is the name and the encoding.
 ENTRY_BYTES = 32 * KIB
 ENTRY_OVERHEAD_BYTES = 14
+
+
+def sized_for(limit: str) -> Setup:
+    return Setup(node_memory=memory_with_state(value(limit)))
 
 
 def write(stage: Stage, room: bytes, name: str, body: bytes = b"", kind: str = "KEY", **terms: Any) -> None:
@@ -59,7 +63,11 @@ def encrypted_value(stage: Stage, size: int) -> None:
     stage.ctl("kv", "put", "secret", "key", "--file", stage.write("value", bytes(size)))
 
 
-@fills("ROOM_STATE_ENTRIES_MAX", "200000 keys")
+def import_at_once(stage: Stage, count: int) -> None:
+    import_keys(stage, "plain", range(count))
+
+
+@fills("ROOM_STATE_ENTRIES_MAX", "200000 keys", at_once=import_at_once)
 def keys_of_a_room(stage: Stage) -> Add:
     room = stage.room
 
@@ -74,14 +82,22 @@ def keys_of_a_room(stage: Stage) -> Add:
     return add
 
 
-@fills("ROOM_STATE_BYTES_MAX", "64 MiB")
+@fills("ROOM_STATE_WRITERS_MAX", "200000 writers")
+def writers(stage: Stage) -> Add:
+    request = {"room_id": stage.room, "kind": "STATE_KIND_KEY", "name": "key", "content": {}, "number": 1}
+    return lambda numbers: stage.admin.call_each(
+        "WriteState", (request | {"writer_id": os.urandom(8)} for _ in numbers)
+    )
+
+
+@fills("ROOM_STATE_BYTES_MAX", "64 MiB", sized_for("ROOM_STATE_BYTES_MAX"))
 def bytes_of_a_room(stage: Stage) -> Add:
     return lambda numbers: (
         grow_by_a_byte(stage, stage.room) if numbers.start else fill_bytes(stage, stage.room, len(numbers))
     )
 
 
-@fills("SHARD_STATE_ENTRIES_MAX", "shard.*500000 keys", LARGE)
+@fills("SHARD_STATE_ENTRIES_MAX", "shard.*500000 keys")
 def keys_of_a_shard(stage: Stage) -> Add:
     def add(numbers: range) -> None:
         if len(numbers) == 1:
@@ -93,7 +109,7 @@ def keys_of_a_shard(stage: Stage) -> Add:
     return add
 
 
-@fills("SHARD_STATE_BYTES_MAX", "shard.*256 MiB", LARGE)
+@fills("SHARD_STATE_BYTES_MAX", "shard.*256 MiB", sized_for("SHARD_STATE_BYTES_MAX"))
 def bytes_of_a_shard(stage: Stage) -> Add:
     rooms: list[bytes] = []
 
@@ -108,8 +124,16 @@ def bytes_of_a_shard(stage: Stage) -> Add:
 
 
 @refuses("LOCK_TTL_MAX", "300|5 ?m")
+@refuses("LOCK_TTL_MIN", "10s")
 def lock_ttl(stage: Stage, ms: int) -> None:
     write(stage, stage.room, stage.new_name(), kind="LOCK", ttl_ms=ms)
+
+
+@refuses("SCHEDULE_PERIOD_MIN", "at least 1s")
+def schedule_period(stage: Stage, ms: int) -> None:
+    # A schedule that fires would change its room, so it is in one whose contents are not compared.
+    room = stage.admin.call("CreateRoom", **stage.admin.new_room(stage.new_name())).room
+    write(stage, room.room_id, "often", kind="SCHEDULE", timetable={"every_ms": ms})
 
 
 @refuses("EXPRESSION_OR_ZONE_BYTES_MAX", "255")

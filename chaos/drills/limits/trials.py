@@ -17,6 +17,8 @@ REFUSAL_SECONDS = 20
 INSIST_SECONDS = 5
 # Time by which a wait may outlast its limit.
 WAIT_SLACK_MS = 3000
+# The refusals of a request or file as a whole, which may come before its items are counted.
+TOO_LARGE = r"message length too large|the input exceeds the \d+ MiB limit"
 
 Attempt = Callable[[Stage, int], object]
 Measure = Callable[[Stage, int], int]
@@ -34,7 +36,7 @@ class Trial:
 
 
 TRIALS: list[Trial] = []
-# The limits that a small machine cannot reach, with the reason and the test that covers each.
+# The limits that the drill cannot reach, with the reason and the test that covers each.
 UNREACHED: dict[str, str] = {}
 
 
@@ -57,13 +59,14 @@ def refuses(name: str, words: str, setup: Setup = USUAL) -> Callable[[Attempt], 
 
     def run(attempt: Attempt, stage: Stage) -> str:
         limit = page.value(name)
+        just_beyond, far_beyond = page.find(name).beyond()
         attempt(stage, limit)
         before = stage.contents()
-        expect_refusal(lambda: attempt(stage, limit + 1), f"{limit + 1:,}", words)
-        expect_refusal(lambda: attempt(stage, 100 * limit), f"{100 * limit:,}")
+        expect_refusal(lambda: attempt(stage, just_beyond), f"{just_beyond:,}", words)
+        expect_refusal(lambda: attempt(stage, far_beyond), f"{far_beyond:,}")
         if stage.contents()[: len(before)] != before:
             raise Failed("a refusal has changed a room")
-        return f"takes {limit:,}, refuses {limit + 1:,} and {100 * limit:,}"
+        return f"takes {limit:,}, refuses {just_beyond:,} and {far_beyond:,}"
 
     def register(attempt: Attempt) -> Attempt:
         TRIALS.append(Trial(name, attempt.__module__, partial(run, attempt), setup))
@@ -72,20 +75,27 @@ def refuses(name: str, words: str, setup: Setup = USUAL) -> Callable[[Attempt], 
     return register
 
 
-def fills(name: str, words: str, setup: Setup = USUAL) -> Callable[[Fill], Fill]:
+def fills(name: str, words: str, setup: Setup = USUAL, at_once: Attempt | None = None) -> Callable[[Fill], Fill]:
     """The function returns another one, which adds the items with the given numbers to something that has room for only
-    so many. Items beyond the limit are offered one by one, and each refusal matches `words`."""
+    so many. Items beyond the limit are offered one by one, and each refusal matches `words`. A refused item takes
+    no room, so the first refusal shows that a hundred times the limit cannot be reached in that way.
+
+    Where one request or file can carry so many items, `at_once` brings them. That comes first, while there is room."""
 
     def run(fill: Fill, stage: Stage) -> str:
         limit = page.value(name)
         add = fill(stage)
+        if at_once:
+            expect_refusal(lambda: at_once(stage, 100 * limit), f"{100 * limit:,} at once", f"{words}|{TOO_LARGE}")
         add(range(limit))
         deadline = time.monotonic() + INSIST_SECONDS
         for number in range(limit, 100 * limit):
             expect_refusal(partial(add, range(number, number + 1)), f"item {number + 1:,}", words)
             if time.monotonic() > deadline:
                 break
-        return f"takes {limit:,}, refuses each up to {number + 1:,}"
+        return f"takes {limit:,}, refuses each up to {number + 1:,}" + (
+            f", and {100 * limit:,} at once" if at_once else ""
+        )
 
     def register(fill: Fill) -> Fill:
         TRIALS.append(Trial(name, fill.__module__, partial(run, fill), setup))
@@ -136,7 +146,7 @@ def waits(name: str) -> Callable[[Attempt], Attempt]:
 
 
 def unreached(name: str, why: str, file: str, test: str) -> None:
-    """Declares that the drill cannot reach a limit, and names the Rust test that does so with less work."""
+    """Declares that the drill cannot reach a limit, and names the Rust test that covers it."""
     if f"fn {test}(" not in (page.ROOT / file).read_text():
         raise SystemExit(f"{name}: {file} has no test {test}")
     UNREACHED[name] = f"{why}; see {test} in {file}"

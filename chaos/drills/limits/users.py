@@ -8,7 +8,7 @@ from outcomes import Refused
 from page import value
 from rpc import Device, User, batches, message, new_user, of_encoded_size, sha256, shares, unknown_field
 from stage import WITHOUT_ROOT, Stage
-from trials import Add, fills, refuses
+from trials import Add, cuts, fills, refuses
 
 
 def change_devices(user: User, added: Sequence[Any] = (), retires: bool = False, size: int = 0) -> None:
@@ -59,7 +59,14 @@ def devices(stage: Stage, count: int) -> None:
     change_devices(user, [user.bundle(Device()) for _ in range(count - 1)])
 
 
-@fills("ENDED_DEVICES_MAX", "4096", WITHOUT_ROOT)
+def end_at_once(stage: Stage, count: int) -> None:
+    ended = ({"device_id": os.urandom(16), "reason": "DEVICE_END_RETIRED"} for _ in range(count))
+    devices = message("DeviceList", user=stage.admin.name, version=2, ended=ended)
+    signed = stage.admin.sign("device-list", devices, stage.admin.key)
+    stage.admin.call("PublishDeviceList", request_id=os.urandom(16), device_list=signed)
+
+
+@fills("ENDED_DEVICES_MAX", "4096", WITHOUT_ROOT, end_at_once)
 def ended_devices(stage: Stage) -> Add:
     user = stage.admin.add_user("bob")
 
@@ -83,7 +90,11 @@ def device_list(stage: Stage, size: int) -> None:
     change_devices(stage.admin.add_user(stage.new_name()), size=size)
 
 
-@fills("GRANTS_PER_PRINCIPAL_MAX", "256", WITHOUT_ROOT)
+def apply_grants(stage: Stage, count: int) -> None:
+    stage.apply("[grants.bob]\n", (f"a{number} = ['publish']" for number in range(count)))
+
+
+@fills("GRANTS_PER_PRINCIPAL_MAX", "256", WITHOUT_ROOT, apply_grants)
 def grants(stage: Stage) -> Add:
     stage.admin.add_user("bob")
 
@@ -97,7 +108,11 @@ def grants(stage: Stage) -> Add:
     return lambda numbers: stage.admin.call_each("AddGrant", map(request, numbers))
 
 
-@fills("BACKUP_KEYS_MAX", "100000", WITHOUT_ROOT)
+def back_up_at_once(stage: Stage, count: int) -> None:
+    begin_backup(stage).call_encoded("PutBackup", message("PutBackupRequest", keys=[{}]).SerializeToString() * count)
+
+
+@fills("BACKUP_KEYS_MAX", "100000", WITHOUT_ROOT, back_up_at_once)
 def backed_up_keys(stage: Stage) -> Add:
     user = begin_backup(stage)
 
@@ -116,14 +131,27 @@ def backed_up_key(stage: Stage, size: int) -> None:
     begin_backup(stage).call("PutBackup", version=1, keys=[key])
 
 
-@refuses("ONE_TIME_KEYS_MAX", "100", WITHOUT_ROOT)
-def one_time_keys(stage: Stage, count: int) -> None:
+def user_with_one_time_keys(stage: Stage, count: int) -> User:
     user = stage.admin.add_user(stage.new_name())
     keys = (
         message("OneTimeKey", user=user.name, device_id=user.device.id, key_id=number + 1, key=os.urandom(32))
         for number in range(count)
     )
     user.call("PublishKeys", one_time_keys=[user.sign("one-time-key", key, user.device.key) for key in keys])
+    return user
+
+
+@refuses("ONE_TIME_KEYS_MAX", "100", WITHOUT_ROOT)
+def one_time_keys(stage: Stage, count: int) -> None:
+    user_with_one_time_keys(stage, count)
+
+
+@cuts("ONE_TIME_KEYS_PER_TAKER_MAX", WITHOUT_ROOT)
+def claimed_keys(stage: Stage, count: int) -> int:
+    user = user_with_one_time_keys(stage, value("ONE_TIME_KEYS_MAX"))
+    device = {"user": user.name, "device_id": user.device.id}
+    claims = ({"request_id": os.urandom(16), "devices": [device]} for _ in range(count))
+    return sum(answer.keys[0].HasField("key") for answer in user.call_each("ClaimKeys", claims))
 
 
 @refuses("DEVICES_PER_REQUEST_MAX", "250")
@@ -136,7 +164,7 @@ def letter(stage: Stage, size: int) -> None:
     send_letters(stage, [size])
 
 
-@fills("MAILBOX_LETTERS_MAX", "QUOTA_EXCEEDED")
+@fills("MAILBOX_LETTERS_MAX", "QUOTA_EXCEEDED", at_once=letters_of_a_request)
 def mailbox_letters(stage: Stage) -> Add:
     def add(numbers: range) -> None:
         for count in shares(len(numbers), value("DEVICES_PER_REQUEST_MAX")):
