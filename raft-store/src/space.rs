@@ -183,7 +183,7 @@ impl<E: Env> Space<E> {
             (before, state.level)
         };
         match level.cmp(&before) {
-            std::cmp::Ordering::Greater => tracing::warn!(?level, "{}", self.describe_level(level, free)),
+            std::cmp::Ordering::Greater => tracing::warn!(?level, "{}", self.describe_full_disk(free)),
             std::cmp::Ordering::Less => tracing::info!(?level, free, "the disk has space again"),
             std::cmp::Ordering::Equal => {}
         }
@@ -260,6 +260,12 @@ impl<E: Env> Space<E> {
         fits
     }
 
+    /// Returns how many bytes a node may spend on a snapshot although that takes it below its reserve. The share of the
+    /// free space is the same as for [entries](Self::admit_late_content).
+    pub(crate) fn small_snapshot_bytes(&self) -> u64 {
+        self.free_bytes() / LATE_CONTENT_DIVISOR
+    }
+
     /// Returns the reason why this node may refuse entries from other leaders, or `None` if it accepts all of them.
     /// Unless an allocation [has failed](Self::has_failed), it still accepts the entries without content.
     pub fn refuses_entries(&self) -> Option<String> {
@@ -280,15 +286,13 @@ impl<E: Env> Space<E> {
             last_allocation_failure.filter(|_| self.marks.level(free, SpaceLevel::Enough) < level);
         Some(match last_allocation_failure {
             Some(why) => format!("{why}; {DISK_FULL_REMEDY}"),
-            None => self.describe_level(level, free),
+            None => self.describe_full_disk(free),
         })
     }
 
-    fn describe_level(&self, level: SpaceLevel, free: u64) -> String {
-        let needed = match level {
-            SpaceLevel::Reserve => self.marks.reserve_bytes,
-            _ => self.marks.low_bytes,
-        };
+    /// Describes the free space, and the amount with which the node takes messages again.
+    fn describe_full_disk(&self, free: u64) -> String {
+        let needed = self.marks.low_bytes;
         self.describe_shortage(free, needed.saturating_add(needed / HYSTERESIS_DIVISOR))
     }
 
@@ -417,7 +421,7 @@ mod tests {
         };
         timeout::<TestEnv, _>(10 * ASSUME_FULL_AFTER_FAILURE_FOR, over).await.expect("it counts for a while only");
         let why = space.refuses_entries().expect("there is less than is needed");
-        assert!(why.contains("has 85 MiB free, 90 MiB are needed"), "{why}");
+        assert!(why.contains("has 85 MiB free, 900 MiB are needed"), "{why}");
     }
 
     #[tokio::test]

@@ -90,16 +90,26 @@ async fn stage_and_receive_snapshot<E: Env>(
     let staging = Box::pin(sender.with_keep_alive(replica.snapshots.stage(manifest, &replica.segments))).await;
     let staging = staging.map_err(error_text)?.map_err(error_text)?;
     let (missing, tree) = (staging.missing_bytes().await.map_err(error_text)?, estimate_tree_bytes(staging.data()));
-    // The snapshot may borrow from the reserve what it gives back. After a purge, that is how a full node that has
-    // fallen behind gets rid of the deleted messages.
-    let reserve = space.marks().reserve_bytes.saturating_sub(superseded_bytes(replica, staging.data()));
-    let needed = missing.saturating_add(tree).saturating_add(reserve);
+    let snapshot_bytes = missing.saturating_add(tree);
+    let reserve = reserve_during_snapshot(space, snapshot_bytes, superseded_bytes(replica, staging.data()));
+    let needed = snapshot_bytes.saturating_add(reserve);
     space.require_free_bytes("a snapshot and its tables, in addition to the reserve", needed).await?;
     let data = Box::pin(receive_missing_files(replica, &staging, sender, (space, reserve))).await?;
     // The rows become a tree before the snapshot counts, and Raft ends if that fails. So the space for it
     // must be there before Raft hears of the snapshot.
     space.require_free_bytes("the tables of a snapshot", tree).await?;
     Ok(data)
+}
+
+/// Returns how many bytes must stay free while this node receives a snapshot that needs `snapshot_bytes`, and that
+/// makes `superseded` bytes of the node's files unnecessary.
+///
+/// After a purge, a full node that has fallen behind catches up only by a snapshot. A snapshot may therefore borrow
+/// from the reserve what it gives back, and a small one may use the reserve even if it gives nothing back.
+fn reserve_during_snapshot<E: Env>(space: &Space<E>, snapshot_bytes: u64, superseded: u64) -> u64 {
+    let reserve = space.marks().reserve_bytes.saturating_sub(superseded);
+    let small_bytes = space.small_snapshot_bytes().saturating_add(TREE_BYTES_MIN);
+    if snapshot_bytes <= small_bytes { reserve.min(space.free_bytes().saturating_sub(small_bytes)) } else { reserve }
 }
 
 /// Returns the total size of this node's segment files that the snapshot no longer lists.
