@@ -511,6 +511,60 @@ fn a_full_node_that_has_fallen_behind_gets_rid_of_deleted_messages() {
     }
 }
 
+/// Starts a cluster whose first node is cut off, is below its reserve, and has missed 6 MiB of a new room.
+async fn first_node_is_full_and_away() -> (Cluster, User, Room) {
+    let cluster = Cluster::start_with(3, |store| {
+        small_files(store);
+        store.space = SpaceMarks { low_bytes: 32 << 20, reserve_bytes: 28 << 20 };
+    })
+    .await;
+    let alice = cluster.user("alice", 2).await;
+    let room = alice.create("ops.big").await;
+    cluster.firewall.cut(NodeId(1));
+    sleep::<SimEnv>(Duration::from_secs(5)).await;
+    for number in (1..384).step_by(16) {
+        publish_large(&alice, &room, number, 16).await.expect("stored");
+    }
+    leave(&cluster, 1, Some(26 << 20));
+    sleep::<SimEnv>(Duration::from_secs(2)).await;
+    (cluster, alice, room)
+}
+
+#[test]
+fn a_full_node_takes_a_small_snapshot_that_frees_nothing() {
+    simulate(async {
+        let (cluster, alice, room) = first_node_is_full_and_away().await;
+        alice.try_bound(&room, RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() }).await.unwrap();
+        // The others take two snapshots, each after up to 15 s.
+        sleep::<SimEnv>(Duration::from_secs(30)).await;
+
+        cluster.firewall.heal(NodeId(1));
+        sleep::<SimEnv>(Duration::from_secs(10)).await;
+
+        let applied = |node| cluster.service(node).shards().group(shard_of(&room)).unwrap().applied_index();
+        eventually("it has caught up", || applied(1) == applied(2)).await;
+    });
+}
+
+#[test]
+fn a_full_node_that_is_behind_is_blamed_only_if_the_majority_needs_it() {
+    simulate(async {
+        let (cluster, alice, room) = first_node_is_full_and_away().await;
+        cluster.firewall.heal(NodeId(1));
+        sleep::<SimEnv>(Duration::from_secs(10)).await;
+        let reasons: Vec<String> = cluster.nodes.iter().flat_map(|node| node.not_ready()).collect();
+        assert!(!reasons.iter().any(|why| why.contains("no leader")), "{reasons:?}");
+
+        cluster.firewall.cut(NodeId(3));
+        sleep::<SimEnv>(Duration::from_secs(10)).await;
+
+        let retention = RoomRetention { max_bytes: 1 << 20, ..RoomRetention::default() };
+        let failure = alice.try_bound(&room, retention).await.expect_err("the first node cannot catch up");
+        assert!(failure.message.contains("the disk of n1 is full"), "{failure}");
+        assert!(failure.message.contains("36 MiB are needed") && failure.message.contains("start n3"), "{failure}");
+    });
+}
+
 #[test]
 fn a_follower_that_is_low_on_space_frees_its_log_although_the_leaders_have_plenty() {
     simulate(async {

@@ -359,6 +359,9 @@ impl<E: Env> NodeVitals<E> {
         let ids: Vec<GroupId> = faults.iter().map(|(group, _)| *group).collect();
         let (groups, first) = (name_groups(&ids, all), ids.first().copied().unwrap_or(GroupId::META));
         match doubt {
+            Some(Doubt::Leaderless) if self.is_left_behind_for_lack_of_space(shards, first) => {
+                format!("{groups}: this node's disk is too full to catch up; the other voters continue without it")
+            }
             Some(Doubt::Leaderless) => {
                 format!("{groups}: no leader with a majority: {}", shards.describe_quorum(first))
             }
@@ -389,6 +392,16 @@ impl<E: Env> NodeVitals<E> {
                 }
             },
         }
+    }
+
+    /// Returns true if this node refuses entries, while a peer leads `group` and has a majority without this node.
+    fn is_left_behind_for_lack_of_space(&self, shards: &Shards<E>, group: GroupId) -> bool {
+        let peers = shards.peers();
+        let leads = |replica: &ReplicaStatus| replica.group == group.0 && replica.role == "leader";
+        let mut statuses = peers.ids().into_iter().filter_map(|peer| peers.status_of(peer));
+        self.store.space().refuses_entries().is_some()
+            && statuses.any(|status| status.reachable && status.replicas.iter().any(leads))
+            && shards.group(group).is_ok_and(|replica| shards.reaches_majority_with_space(replica))
     }
 
     fn replicas(&self) -> MutexGuard<'_, BTreeMap<GroupId, ReplicaMonitor<E>>> {

@@ -410,6 +410,12 @@ impl<E: Env> Shards<E> {
                     "all {all} voters are reachable from {own}, and an election is under way to choose a new leader"
                 ),
             },
+            (_, false) if up >= needed && !self.reaches_majority_with_space(replica) => format!(
+                "{up} of {all} voters are reachable from {own}, but a full voter cannot catch up on what it has \
+                 missed; {}; otherwise {}",
+                self.describe_full_voters(replica).unwrap_or_default(),
+                self.remedy_for_silent_nodes(&lost)
+            ),
             (_, false) if up >= needed => format!(
                 "{up} of {all} voters are reachable from {own}, which is enough to elect a leader; {}",
                 self.remedy_for_silent_nodes(&lost)

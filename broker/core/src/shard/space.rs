@@ -46,6 +46,20 @@ impl<E: Env> Shards<E> {
         !refusing.is_empty() && 2 * voters.iter().filter(|voter| !refusing.contains(voter)).count() <= voters.len()
     }
 
+    /// Returns true if the reachable voters of a group that take all entries are a majority.
+    pub(crate) fn reaches_majority_with_space(&self, replica: &Group<E>) -> bool {
+        let refusing = self.peers().refusing_entries();
+        let takes_entries = |voter: NodeId| {
+            if voter == self.node() {
+                replica.space().refuses_entries().is_none()
+            } else {
+                self.peers().is_reachable(voter) && !refusing.contains(&voter)
+            }
+        };
+        let voters = replica.status().voters;
+        2 * voters.iter().filter(|&&voter| takes_entries(voter)).count() > voters.len()
+    }
+
     /// Returns true if this leader should be able to commit entries: a majority of the voters was heard recently and
     /// after `since`, and a majority has disk space. Behind a slow link, a voter may be heard only through its answers
     /// to heartbeats.
