@@ -4,6 +4,7 @@
 mod commands;
 mod configuration;
 mod errors;
+mod json;
 mod limits;
 mod metrics;
 mod warnings;
