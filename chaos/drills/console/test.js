@@ -81,6 +81,30 @@ const steps = {
     await page.getByText("Found 1 message.").waitFor();
   },
 
+  async "keeps a draft when it becomes a reply, and replies only once"(stage, page) {
+    await page.goto(`${stage.root}rooms/team.plans/conversation`);
+    await page.getByText("Live", { exact: true }).waitFor();
+    await page.getByLabel("Your message").fill("a draft");
+    await page.getByRole("link", { name: "Reply" }).first().click();
+    await page.getByText("Replying to").waitFor();
+    await page.keyboard.type("\nno reply\n");
+    await page.getByRole("log").getByText("no reply").waitFor();
+    const entries = page.getByRole("log").getByRole("listitem");
+    assert.deepEqual(await entries.filter({ hasText: "replies to" }).locator(".bubble").allInnerTexts(), ["a draft"]);
+    await page.locator("#composer .busy").waitFor({ state: "detached" });
+  },
+
+  async "shows its own message in an ephemeral room"(stage, page) {
+    await stage.sh("u room create team.live --ephemeral");
+    await page.goto(`${stage.root}rooms/team.live/messages`);
+    await page.getByText("Live", { exact: true }).waitFor();
+    const dialog = await openDialog(page, "Publish");
+    await dialog.getByRole("textbox", { name: "Message" }).fill("passing by");
+    await dialog.getByRole("button", { name: "Publish" }).click();
+    await page.getByRole("cell", { name: "passing by" }).waitFor();
+    await dialog.waitFor({ state: "detached" });
+  },
+
   async "retries a dead letter"(stage, page) {
     await page.goto(`${stage.root}rooms/shop.orders/consumers/invoices`);
     assert.match(await page.getByRole("row", { name: "XTS" }).innerText(), /exit 1/);

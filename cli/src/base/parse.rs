@@ -266,7 +266,7 @@ pub fn one_of<T: clap::ValueEnum>(text: &str) -> Result<T, String> {
 
 /// Returns a parser for a comma-separated list, whose items are parsed by `one`.
 pub fn list_of<T, E>(one: impl Fn(&str) -> Result<T, E>) -> impl Fn(&str) -> Result<Vec<T>, E> {
-    move |text| text.split(',').map(&one).collect()
+    move |text| text.split(',').map(str::trim).map(&one).collect()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! - [`guard`] admits requests, [`assets`] has the stylesheet and the scripts;
 //! - [`monitor`] observes the cluster in the background, and [`history`] keeps the figures for [`chart`];
 //! - [`page`] is a request for a page, [`layout`] the frame around it, and [`ui`] has the parts that pages share;
+//! - [`permission`] finds out what the user may do;
 //! - [`action`] turns forms into commands and runs them, [`pages`] has the pages and their actions.
 
 mod action;
@@ -16,6 +17,7 @@ mod layout;
 mod monitor;
 mod page;
 mod pages;
+mod permission;
 mod route;
 mod state;
 mod ui;

@@ -19,6 +19,19 @@ use crate::base::exit::{Failure, Result};
 /// Name of the query parameter that identifies a submitted form, whose result the page then shows.
 pub const RESULT_KEY_PARAMETER: &str = "done";
 
+/// What a user needs for an action.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Permission {
+    /// The right to publish in the page's room, which includes writing its keys and schedules.
+    Publish,
+    /// The right to change the members and settings of the page's room.
+    Manage,
+    /// The right to manage the page's room, or else the cluster's admin role.
+    Delete,
+    /// The cluster's admin role.
+    ClusterAdmin,
+}
+
 /// A parsed HTTP request for a page of the console.
 #[derive(Clone)]
 pub struct Page {
@@ -29,6 +42,8 @@ pub struct Page {
     /// Identifies the room that the page shows: its id, and a number that changes when the cluster is restored from a
     /// backup. The page's forms include both, so that they are refused if the room has been replaced since.
     pub room: Option<(RoomId, u64)>,
+    /// The permissions that the user is known to lack.
+    pub(super) denied: Vec<Permission>,
     parameters: Vec<(String, String)>,
     query: Vec<(String, String)>,
 }
@@ -44,7 +59,7 @@ impl FromRequestParts<Arc<Console>> for Page {
         let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
         let parameters = RawPathParams::from_request_parts(parts, console).await.ok();
         let parameters = parameters.iter().flatten().map(|(name, value)| (name.into(), value.into())).collect();
-        Ok(Self { console: console.clone(), path, room: None, parameters, query })
+        Ok(Self { console: console.clone(), path, room: None, denied: Vec::new(), parameters, query })
     }
 }
 

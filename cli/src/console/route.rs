@@ -39,7 +39,7 @@ type RenderFn = Arc<dyn Fn(Page) -> BoxFuture<'static, Result<View>> + Send + Sy
 fn boxed_page_handler(render: RenderFn) -> MethodRouter<Arc<Console>> {
     get(move |page: Page| async move {
         let view = tokio::select! {
-            view = async { render(attach_room_identity(page.clone()).await?).await } => view,
+            view = async { render(attach_room(page.clone()).await?).await } => view,
             failure = wait_for_outage(&page) => Err(failure),
         };
         match view {
@@ -51,11 +51,12 @@ fn boxed_page_handler(render: RenderFn) -> MethodRouter<Arc<Console>> {
 
 /// Adds to `page` the id of the room that it shows, and a number that changes when the cluster is restored from a
 /// backup. The page's forms use both to detect that the room was created again, or that a restore has given its
-/// sequences to other messages.
-async fn attach_room_identity(mut page: Page) -> Result<Page> {
+/// sequences to other messages. It also looks up what the user may do in the room.
+async fn attach_room(mut page: Page) -> Result<Page> {
     let Ok(subject) = page.subject() else { return Ok(page) };
     let room = page.client().room(&subject).await.during(format!("room {subject}"))?;
     page.room = RoomId::from_bytes(&room.room_id).ok().map(|id| (id, room.history));
+    page.look_up_room_rights(&subject, &room).await?;
     Ok(page)
 }
 

@@ -61,7 +61,7 @@ impl TransferFolder {
         }
         let file = tokio::fs::File::open(&path).await.map_err(failed)?;
         let publisher = publisher_on(bus, room, |publisher| publisher).await?;
-        let input = FileUpload { subject: room, name, id: None, size: Some(metadata.len()), step: &step };
+        let input = FileUpload { subject: room, name, id: None, size: Some(metadata.len()), thread: None, step: &step };
         let stored = files::put(bus, &publisher, input, file, drop).await?;
 
         // The file is stored even if this fails, and the nodes then forget the producer later.

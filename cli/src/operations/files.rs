@@ -2,7 +2,7 @@
 
 use tokio::io::{AsyncRead, AsyncReadExt};
 use unibus_client::internal::RepeatKey;
-use unibus_client::{Comparison, MessageId, RoomPublisher, Unibus};
+use unibus_client::{Comparison, MessageId, RoomPublisher, Unibus, headers};
 use unibus_proto::subject::Subject;
 
 use crate::base::exit::{Failure, REUSE_REMEDY, Result};
@@ -22,6 +22,8 @@ pub struct FileUpload<'a> {
     pub id: Option<MessageId>,
     /// The size in bytes, if it is known. A file that cannot fit is then refused before its upload.
     pub size: Option<u64>,
+    /// The thread of a conversation to which the file belongs.
+    pub thread: Option<&'a str>,
     /// The description of the upload with which error messages begin.
     pub step: &'a str,
 }
@@ -56,13 +58,16 @@ pub async fn put(
     mut content: impl AsyncRead + Unpin,
     mut progress: impl FnMut(usize),
 ) -> Result<StoredFile> {
-    let FileUpload { subject, name, id, size, step } = file;
+    let FileUpload { subject, name, id, size, thread, step } = file;
     check_name(name).map_err(|why| Failure::usage(why).during(step).remedy("give the file another name"))?;
     let keeps_first = id.as_ref().is_some_and(MessageId::keeps_first);
     let mut writer = match id {
         Some(id) => bus.begin_file_with_id(publisher, name, id).await.during(step)?,
         None => bus.begin_file(publisher, name).await.during(step)?,
     };
+    if let Some(thread) = thread {
+        writer = writer.header(headers::THREAD, thread);
+    }
     size.map_or(Ok(()), |size| writer.expect_size(size)).during(step)?;
 
     let mut buffer = vec![0; READ_CHUNK_BYTES];

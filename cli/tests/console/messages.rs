@@ -92,6 +92,8 @@ fn encrypted_messages_are_paged_searched_shown_and_erased() {
     for from in ["earliest", "1", "2h"] {
         assert_eq!(sequences(&console.page(&format!("{list}?from={from}"))), (1..=50).rev().collect::<Vec<_>>());
     }
+    assert!(console.page(&format!("{list}?from=%2312")).contains("data-sequence=\"12\" aria-current=\"true\""));
+    assert_eq!(sequences(&console.page(&format!("{list}?from=4,711"))), sequences(&newest));
     assert!(console.get(&format!("{list}?from=soon")).expect(422).contains("expected a duration"));
 
     // The slices of a search neither overlap nor leave a gap.
@@ -212,6 +214,8 @@ fn a_conversation_agrees_with_chat_and_ephemeral_rooms_are_live() {
     assert_eq!(sequences(&shown), [1, 2, 5, 6, 7]);
     assert!(shown.contains(">from an agent<") && shown.contains("href=\"rooms/ops.files/messages/42\""));
     assert!(shown.contains("replies to <a href=\"rooms/team/messages/2\">"));
+    let with_file = console.upload(&console.form(&thread, "blob-put"), &[], ("file", "a %22b%22.txt", b"c")).done();
+    assert!(with_file.contains("value=\"disks\"") && with_file.contains(">a &quot;b&quot;.txt</a>"), "{with_file}");
     let hostile = console.page(&format!("{all}?reply=3"));
     assert!(hostile.contains("cannot write in this thread") && !hostile.contains("do/say"));
     assert!(hostile.contains("&lt;img") && !hostile.contains(MARKUP));

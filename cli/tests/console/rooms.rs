@@ -104,10 +104,42 @@ fn rooms_are_created_changed_and_removed() {
     assert_eq!(policy()["share_history"], false);
     console.act_and_confirm(settings, "room-purge", &[("before", "latest")], "team.notes");
     assert_eq!(node.ok("sub team.notes --from earliest --until-end --lines"), "");
+    assert!(console.page("rooms/team.notes/messages").contains("No messages are left"));
     assert!(console.act_and_confirm(settings, "room-remove", &[], "team.notes").contains("No rooms yet"));
     for page in [members, settings, "rooms/team.notes/consumers"] {
         assert!(console.get(page).expect(404).contains("ROOM_NOT_FOUND"));
     }
+}
+
+#[test]
+fn pages_offer_only_what_the_user_may_do() {
+    let node = Node::start();
+    add_bob(&node);
+    node.ok("room create team && u room member add team bob --role reader && u kv put team k v");
+    let of_bob = Console::start(&node, &["--profile", "bob"]);
+    let offered = |actions: &[(&str, &str)]| {
+        let is_offered = |(page, action): &&(&str, &str)| of_bob.page(page).contains(&format!("\"do/{action}"));
+        actions.iter().filter(is_offered).count()
+    };
+    let writing = [
+        ("rooms/team/messages", "publish"),
+        ("rooms/team/conversation", "say"),
+        ("rooms/team/key?name=k", "key-edit"),
+        ("rooms/team/schedules", "schedule-put"),
+    ];
+    let managing = [
+        ("rooms/team/settings", "room-purge"),
+        ("rooms/team/settings", "room-retention"),
+        ("rooms/team/settings", "room-remove"),
+        ("rooms/team/members", "member-add"),
+    ];
+
+    for (role, expected) in [("member", (4, 0)), ("reader", (0, 0)), ("admin", (4, 4))] {
+        node.ok(&format!("room member role team bob {role}"));
+        assert_eq!((offered(&writing), offered(&managing)), expected, "{role}");
+    }
+    assert_eq!(offered(&[("agents", "agent-new")]), 0);
+    assert!(!of_bob.page("organization").contains("organization/export"));
 }
 
 #[test]
@@ -122,9 +154,14 @@ fn a_file_is_applied_after_its_dry_run_and_rooms_are_paged() {
     let question = console.submit(&apply, &[("file", &file)]).expect(200);
     assert!(question.contains("+ room log.61") && !question.contains("unibusctl console"), "{question}");
     assert!(question.contains("<strong>Dry run</strong>"), "{question}");
+    let editor = console.submit(&Form::of(&question, "apply"), &[("_edit", "")]).expect(200);
+    assert!(unescape(&editor).contains(&format!("{file}</textarea>")), "{editor}");
     assert_eq!(rooms(), 0);
     console.submit(&Form::of(&question, "apply"), &[("_typed", "apply")]).done();
     assert_eq!(rooms(), 52);
+    let unchanged = console.submit(&apply, &[("file", &file), ("remove", "members, grants")]).expect(200);
+    assert!(unchanged.contains("<strong>Dry run</strong>"), "{unchanged}");
+    assert!(!console.submit(&apply, &[("file", &file)]).expect(200).contains("_typed"));
 
     let first = console.page("rooms?filter=log.%3E");
     let second = console.page(&button(&first, "Next"));
@@ -239,7 +276,7 @@ fn consumers_and_agents_are_managed() {
     let tilde = console.submit(&console.form("agents", "agent-new"), &[("name", "scout"), ("out", "~/agents")]);
     assert!(tilde.expect(422).contains("enter the full path"));
     assert!(console.act("agents", "agent-new", &[("name", "scout")]).contains(">away<"));
-    let asked = console.submit(&console.form("agents", "agent-ask"), &[("task", "dig"), ("wait", "1s")]).expect(200);
+    let asked = console.submit(&console.form("agents", "agent-ask"), &[("task", "dig"), ("wait", "1s")]).done();
     assert!(asked.contains("the task is stored") && asked.contains("consumers/inbox?owner=scout\">1<"), "{asked}");
     assert_eq!(button(&asked, "Answers to you"), "rooms/agent.scout.to.alice/conversation");
     assert!(node.ok("--profile scout consume agent.scout.in inbox --count 1 --raw").contains("dig"));

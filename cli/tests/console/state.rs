@@ -33,7 +33,7 @@ fn an_edit_keeps_bytes_and_time_to_live_and_overwrites_no_other_change() {
     let get = || node.ok(&format!("kv get shop '{name}'"));
     assert_eq!(get(), value);
     let again = console.submit(&console.form(KEYS, "key-create"), &[("key", name), ("value", "other")]);
-    assert!(again.expect(422).contains("CONDITION_FAILED"));
+    assert!(again.expect(422).contains("already exists; your value was not stored"));
     let list = console.page(KEYS);
     assert!(list.contains("&lt;i&gt;db/password&amp;") && !list.contains("s3cret"), "{list}");
     let rooms = console.page("state");
@@ -89,6 +89,25 @@ fn an_edit_keeps_bytes_and_time_to_live_and_overwrites_no_other_change() {
 }
 
 #[test]
+fn a_conflict_shows_the_other_value_and_a_second_submission_replaces_only_that() {
+    let node = Node::start();
+    node.ok("room create shop && u kv put shop k first");
+    let console = Console::start(&node, &[]);
+    let mut form = console.form(&key_page("k"), "key-edit");
+
+    for other in ["second", "third"] {
+        node.ok(&format!("kv put shop k {other}"));
+        let refused = console.submit(&form, &[("value", "mine")]).expect(422);
+        assert!(refused.contains("alice wrote this value") && refused.contains(&format!(">{other}<")), "{refused}");
+        assert!(refused.contains("mine</textarea>"), "{refused}");
+        assert_eq!(node.ok("kv get shop k"), other);
+        form = Form::of(&refused, "key-edit");
+    }
+    console.submit(&form, &[("value", "mine")]).done();
+    assert_eq!(node.ok("kv get shop k"), "mine");
+}
+
+#[test]
 fn lists_are_paged_locks_are_broken_and_no_bodies_hides_all_values() {
     let node = Node::start();
     node.ok("room create shop");
@@ -114,7 +133,7 @@ fn lists_are_paged_locks_are_broken_and_no_bodies_hides_all_values() {
     assert!(node.ok("schedule list shop --bodies").ends_with("\t<b>s3cret\n"));
     let form = console.form(schedules, "schedule-put");
     assert!(console.submit(&form, &[("name", "-x"), ("in", "1h")]).expect(422).contains("begin with a dash"));
-    assert!(console.submit(&form, &[("name", "never")]).expect(422).contains("--every"));
+    assert!(console.submit(&form, &[("name", "never")]).expect(422).contains("“Every”"));
 
     let locks = "rooms/shop/locks";
     let mut holder = node.spawn(&["lock", "shop/leader", "--ttl", "5m", "--value", "<b>s3cret", "--", "sleep", "600"]);
@@ -174,8 +193,8 @@ fn mistakes_in_forms_are_named_at_once() {
 
     for (action, field, words) in [
         ("schedule-put", ("every", ""), "found no time"),
-        ("consumer-reset", ("to", ""), "invalid value for to"),
-        ("room-retention", ("retain-age", "0s"), "invalid value for retain-age"),
+        ("consumer-reset", ("to", ""), "invalid value for “Restart at”"),
+        ("room-retention", ("retain-age", "0s"), "invalid value for “Maximum age”"),
     ] {
         let form = Form::of(&console.page(&format!("do/{action}")), action);
         let html = console.submit(&form, &[("subject", "shop"), ("name", "w"), field]).text();

@@ -1,4 +1,5 @@
-//! Renders an action as a button that leads to its form, or as the form itself.
+//! Renders an action as a button that leads to its form, or as the form itself. A user who lacks the action's permission
+//! gets neither.
 
 use maud::{Markup, html};
 
@@ -18,6 +19,8 @@ pub const ID_FIELD: &str = "_id";
 pub const BACK_FIELD: &str = "_back";
 /// Name of the field in which the user types an object's name to confirm a destructive action.
 pub const CONFIRMATION_FIELD: &str = "_typed";
+/// Name of the button that leads from a confirmation back to the form's inputs.
+pub const EDIT_BUTTON: &str = "_edit";
 
 /// Name of the hidden form field by which the console detects that a room was replaced or restored after its page was
 /// loaded. The field holds the room's subject, its id, and a number that changes when the cluster is restored from a
@@ -82,7 +85,16 @@ impl Form<'_> {
     fn render_button_link(&self, text: &str, class: &str) -> Markup {
         let mut query = form_urlencoded::Serializer::new(String::new());
         let query = query.extend_pairs(&self.values.texts).append_pair(BACK_FIELD, &self.back).finish();
-        html! { a class=(class) data-dialog href={ (self.path()) "?" (query) } { (text) } }
+        html! { @if self.is_offered() { a class=(class) data-dialog href={ (self.path()) "?" (query) } { (text) } } }
+    }
+
+    fn is_offered(&self) -> bool {
+        self.action.needs.is_none_or(|permission| self.page.may(permission))
+    }
+
+    /// Returns whether the user can fill in any field, because the page has not fixed all values.
+    pub(super) fn has_inputs(&self) -> bool {
+        self.action.fields.iter().any(|field| self.values.fixed_value(field.name).is_none())
     }
 
     fn path(&self) -> String {
@@ -91,7 +103,7 @@ impl Form<'_> {
 
     /// Renders the form for embedding in a page. Place it outside the elements that live updates replace.
     pub fn render_inline(&self) -> Markup {
-        self.render(None, false)
+        html! { @if self.is_offered() { (self.render(None, false)) } }
     }
 
     /// Renders the form, with a Cancel button if `can_cancel`. With a `question`, the form asks for confirmation
@@ -142,6 +154,9 @@ impl Form<'_> {
                         button.button.(if action.effect == Effect::Destroys { "destroy" } else { "primary" }) {
                             (action.label)
                         }
+                    }
+                    @if question.is_some() && self.has_inputs() {
+                        button.button name=(EDIT_BUTTON) formnovalidate { "Edit" }
                     }
                     @if can_cancel { a.button data-cancel href=(self.back) { "Cancel" } }
                 }

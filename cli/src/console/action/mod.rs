@@ -1,11 +1,12 @@
 //! Actions are the operations that the console offers. Each has a form, and shows the equivalent `unibusctl` command.
 //!
-//! - [`field`] describes the inputs, and [`values`] parses what was entered;
+//! - [`field`] describes the inputs, [`values`] parses what was entered, and [`labels`] names the inputs in errors;
 //! - [`form`] renders buttons and forms, [`submit`] receives them;
 //! - [`run`] runs the operation, at most once for each of the [`submissions`].
 
 mod field;
 mod form;
+mod labels;
 mod run;
 mod submissions;
 mod submit;
@@ -19,9 +20,10 @@ pub use submit::routes;
 pub use values::Values;
 
 use futures::future::{BoxFuture, LocalBoxFuture};
+use maud::Markup;
 use unibus_proto::v1::Room;
 
-use super::page::Page;
+use super::page::{Page, Permission};
 use crate::base::exit::{Failure, Result};
 use crate::operations::{Context, Summary};
 
@@ -31,6 +33,17 @@ pub const PLAN: Field = Field::option("plan", "Plan");
 
 /// A function that fails if a submitted form is outdated, because the cluster has changed since its page was loaded.
 type VerifyFn = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<()>>;
+
+/// A function that looks up the object whose revision has failed an action's condition.
+type ConflictFn = for<'a> fn(&'a Page, &'a Values) -> BoxFuture<'a, Result<Conflict>>;
+
+/// The current state of an object that somebody else has changed while the user was editing it.
+pub struct Conflict {
+    /// Shows the other change.
+    pub notice: Markup,
+    /// The revision that the form replaces if it is submitted again.
+    pub revision: u64,
+}
 
 /// A function that runs an action's operation with the values of its form.
 pub type RunFn = for<'a> fn(&'a Context, &'a Values) -> LocalBoxFuture<'a, Result<Summary>>;
@@ -52,6 +65,8 @@ pub struct Action {
     pub run: RunFn,
     /// Whether the action reads, changes or destroys data.
     pub effect: Effect,
+    /// The permission without which pages do not offer the action.
+    pub needs: Option<Permission>,
     /// A function that replaces a relative form value, such as `latest` or `7d`, with a fixed sequence or time. The
     /// action then does exactly what the user has confirmed, even if time passes in between.
     pub pin: Option<fn(&mut Values, &Room)>,
@@ -60,6 +75,8 @@ pub struct Action {
     pub check: Option<fn(&Values) -> Result<()>>,
     /// Rejects the submission if the object that the action targets has changed since the page was loaded.
     pub verify: Option<VerifyFn>,
+    /// Looks up the other change after the condition `--if-revision` has failed, so that the user can replace it.
+    pub conflict: Option<ConflictFn>,
     /// Builds the confirmation question for a destructive operation that does not ask one itself.
     pub confirm: Option<fn(&Values) -> Question>,
     /// Whether the console does a dry run before it asks for confirmation. The dry run's output is shown above the
@@ -94,9 +111,11 @@ impl Action {
             fields: &[],
             run,
             effect: Effect::Changes,
+            needs: None,
             pin: None,
             check: None,
             verify: None,
+            conflict: None,
             confirm: None,
             has_dry_run: false,
             next: None,

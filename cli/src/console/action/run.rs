@@ -94,7 +94,7 @@ impl Action {
     /// Runs the operation on a separate thread, which continues to the end even if the returned future is dropped.
     /// `typed_name` is the name that the user has entered as confirmation.
     pub(super) fn start(
-        &self,
+        &'static self,
         page: &Page,
         values: Values,
         typed_name: Option<String>,
@@ -107,6 +107,7 @@ impl Action {
 
         async move {
             let result = thread.await.unwrap_or_else(|_| Err(Failure::local("the action has crashed").in_doubt()));
+            let result = result.map_err(|failure| self.name_fields_in(failure));
             let messages = std::mem::take(&mut *browser.messages.lock());
             let question = browser.question.lock().take();
             Outcome { line, messages, question, result }

@@ -17,9 +17,9 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::Room;
 
 use super::field::PassedAs;
-use super::form::{BACK_FIELD, CONFIRMATION_FIELD, Form, ID_FIELD, ROOM_FIELD, TOKEN_FIELD};
+use super::form::{BACK_FIELD, CONFIRMATION_FIELD, EDIT_BUTTON, Form, ID_FIELD, ROOM_FIELD, TOKEN_FIELD};
 use super::values::Values;
-use super::{Action, PLAN, Question, outdated_form_error};
+use super::{Action, Outcome, PLAN, Question, outdated_form_error};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::bytes;
 use crate::console::page::{Page, RESULT_KEY_PARAMETER, View};
@@ -77,12 +77,16 @@ async fn submit_form(Extension(actions): Extension<Actions>, page: Page, request
     if form.action.forbidding_option(&page).is_some() {
         return respond_with_form(&form, StatusCode::FORBIDDEN, html! {}, None);
     }
+    if form.values.texts.remove(EDIT_BUTTON).is_some() {
+        return respond_with_form(&form, StatusCode::OK, html! {}, None);
+    }
     match look_up_room(&form).await {
         Ok(Some(room)) => form.action.pin.into_iter().for_each(|pin| pin(&mut form.values, &room)),
         Ok(None) => {}
         Err(failure) => return respond_with_form(&form, route::http_status_of(&failure), ui::failure(&failure), None),
     }
     if let Some(Err(failure)) = form.action.check.map(|check| check(&form.values)) {
+        let failure = form.action.name_fields_in(failure);
         return respond_with_form(&form, route::http_status_of(&failure), ui::failure(&failure), None);
     }
     let has_typed = typed_name.is_some();
@@ -109,9 +113,7 @@ async fn submit_form(Extension(actions): Extension<Actions>, page: Page, request
     };
     match (&outcome.result, &outcome.question) {
         (_, Some(question)) => ask_to_confirm(&form, question, has_typed),
-        (Err(failure), None) if outcome.had_no_effect() => {
-            respond_with_form(&form, route::http_status_of(failure), layout::render_action_result(&outcome), None)
-        }
+        (Err(failure), None) if outcome.had_no_effect() => offer_again(form, failure, &outcome).await,
         // After a failure that may have had an effect, the user must look before submitting a new form.
         (result, None) => {
             let next = form.action.next.filter(|_| result.is_ok()).map_or(form.back, |next| next(&form.values));
@@ -120,6 +122,24 @@ async fn submit_form(Extension(actions): Extension<Actions>, page: Page, request
                 .into_response()
         }
     }
+}
+
+/// Shows a refused form again, with what the user has typed. After a conflict, it also shows the other change, which a
+/// second submission replaces.
+async fn offer_again(mut form: Form<'_>, failure: &Failure, outcome: &Outcome) -> Response {
+    let mut other_change = html! {};
+    if let Some(look_up) = form.action.conflict.filter(|_| failure.code == "CONDITION_FAILED") {
+        let found = look_up(form.page, &form.values).await;
+        match found {
+            Ok(conflict) => {
+                form = form.with("if-revision", conflict.revision);
+                other_change = conflict.notice;
+            }
+            Err(failure) => other_change = ui::failure(&failure),
+        }
+    }
+    let above = html! { (layout::render_action_result(outcome)) (other_change) };
+    respond_with_form(&form, route::http_status_of(failure), above, None)
 }
 
 /// Looks up the room whose page offered the form. Returns `None` if the form names no room or the room is gone. Fails
@@ -171,8 +191,7 @@ impl Form<'_> {
     /// Returns the confirmation question to show at once, for a form in which the page has already fixed every value.
     /// Returns `None` if the user still has fields to fill in, or if the action has no such question.
     fn immediate_confirmation_question(&self) -> Option<Question> {
-        let is_complete = self.action.fields.iter().all(|field| self.values.fixed_value(field.name).is_some());
-        self.action.confirm.filter(|_| is_complete).map(|ask| ask(&self.values))
+        self.action.confirm.filter(|_| !self.has_inputs()).map(|ask| ask(&self.values))
     }
 }
 
@@ -196,11 +215,14 @@ fn ask_to_confirm(form: &Form<'_>, question: &Question, has_typed: bool) -> Resp
     respond_with_form(form, StatusCode::OK, name_mismatch_notice(has_typed), Some(question))
 }
 
-/// Shows what the command would do, and asks for confirmation unless the command refuses its input.
+/// Shows what the command would do, and asks for confirmation unless it refuses its input or would change nothing.
 async fn ask_after_dry_run(form: Form<'_>, question: &Question, has_typed: bool) -> Response {
     let mut form = form.with(PLAN.name, "");
     let outcome = form.action.start(form.page, Values { is_dry_run: true, ..form.values.clone() }, None).await;
     let plan = match &outcome.result {
+        Ok(summary) if summary.lines.is_empty() => {
+            return respond_with_form(&form, StatusCode::OK, layout::render_dry_run(&outcome), None);
+        }
         Ok(summary) => summary.plan.as_deref().unwrap_or_default(),
         Err(failure) => {
             return respond_with_form(
@@ -262,7 +284,8 @@ async fn read_form(request: Request) -> Result<Values> {
             return Err(too_many());
         }
         let name = part.name().unwrap_or_default().to_owned();
-        let file_name = part.file_name().map(str::to_owned);
+        // Browsers escape the quotation marks of a file's name in this way, and nothing else that a name may contain.
+        let file_name = part.file_name().map(|name| name.replace("%22", "\""));
         let content = part.bytes().await.map_err(malformed)?;
         match file_name {
             Some(file_name) if file_name.is_empty() => {

@@ -158,7 +158,7 @@ impl Values {
 }
 
 fn invalid_value_error(name: &str, why: impl Display) -> Failure {
-    Failure { remedy: None, ..Failure::usage(format!("invalid value for {name}: {why}")) }
+    Failure { remedy: None, ..Failure::usage(format!("invalid value for --{name}: {why}")) }
 }
 
 #[cfg(test)]

@@ -145,4 +145,29 @@ document.addEventListener("submit", ({ submitter, defaultPrevented }) => {
   if (!defaultPrevented && submitter?.closest("form.action")) submitter.classList.add("busy");
 });
 
+// The browser asks before it leaves a text that was typed and not submitted.
+addEventListener("beforeunload", (event) => {
+  const areas = [...document.querySelectorAll("textarea")];
+  const isDraft = (/** @type {HTMLTextAreaElement} */ area) =>
+    area.value !== area.defaultValue && !area.form?.querySelector(".busy");
+  if (areas.some(isDraft)) event.preventDefault();
+});
+
+/**
+ * Adds a button that copies the output of an action, such as a token or a credential bundle.
+ * @param {Element} output
+ */
+function offerCopy(output) {
+  const button = document.createElement("button");
+  button.className = "button";
+  button.textContent = "Copy";
+  button.addEventListener("click", () => {
+    navigator.clipboard.writeText(output.textContent ?? "").then(() => (button.textContent = "Copied"), reportError);
+  });
+  output.before(button);
+}
+
+document.querySelectorAll("#result pre").forEach(offerCopy);
+document.querySelector("tr[aria-current]")?.scrollIntoView({ block: "center" });
+
 setTimeout(refresh, REFRESH_MS);

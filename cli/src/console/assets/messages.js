@@ -77,14 +77,18 @@ class Tail {
     this.isNewestFirst = this.rows.tagName === "TBODY";
     this.after = controls.dataset.after ?? "";
 
-    this.button.addEventListener("click", () => {
-      this.isPaused = !this.isPaused;
-      this.button.textContent = this.isPaused ? "Resume" : "Pause";
-      this.connect();
-    });
+    this.button.addEventListener("click", () => this.setPaused(!this.isPaused));
     // A browser has only six connections to the console, so a hidden tab gives up its own.
     document.addEventListener("visibilitychange", () => this.connect());
     controls.hidden = false;
+  }
+
+  /** @param {boolean} isPaused */
+  setPaused(isPaused) {
+    if (isPaused === this.isPaused) return;
+    this.isPaused = isPaused;
+    this.button.textContent = isPaused ? "Resume" : "Pause";
+    this.connect();
   }
 
   /** Closes the stream, and opens another one if messages are wanted. */
@@ -229,47 +233,86 @@ function enhanceSearch(search) {
 
 /**
  * Sends a message of a live conversation without leaving the page. The message then arrives through the tail.
- * @param {HTMLElement} composer
  * @param {HTMLFormElement} form
  * @param {URLSearchParams} fields
  */
-async function send(composer, form, fields) {
+async function send(form, fields) {
   const page = await load(form.action, { method: "POST", body: fields });
   const failure = page?.querySelector("#result > .bad, #action > .bad, main > .notice.bad");
-  const next = page?.getElementById("composer");
-  if (failure || !next) {
-    const notice = failure ?? problem("The console does not answer. The message may have been sent.");
-    const text = document.createElement("pre");
-    text.textContent = `Your message: ${fields.get("body") ?? ""}`;
-    notice.append(text);
-    return form.before(notice);
-  }
+  if (!failure && page?.getElementById("composer")) return;
 
-  // A reply is over. The input itself stays, because the user may be typing the next message.
-  if (!composer.querySelector(".quote")) return;
-  composer.querySelector(".quote")?.remove();
-  for (const selector of ["[name='fixed.header']", ".preview"]) {
-    part(form, selector).replaceWith(part(next, selector));
-  }
-  history.replaceState(null, "", new URL(fields.get("_back") ?? "", document.baseURI));
+  const notice = failure ?? problem("The console does not answer. The message may have been sent.");
+  const text = document.createElement("pre");
+  text.textContent = `Your message: ${fields.get("body") ?? ""}`;
+  notice.append(text);
+  form.before(notice);
 }
 
-/** @param {HTMLElement} composer */
-function enhanceComposer(composer) {
+/**
+ * @param {HTMLFormElement} form
+ * @returns {URLSearchParams}
+ */
+function textFieldsOf(form) {
+  const fields = new URLSearchParams();
+  for (const [name, value] of new FormData(form)) {
+    if (typeof value === "string") fields.append(name, value);
+  }
+  return fields;
+}
+
+/**
+ * Makes the composer's next message a reply to the quoted one, or an ordinary message. What the user has typed stays.
+ * @param {HTMLElement} composer
+ * @param {Element | null} quote
+ * @param {string} headers
+ */
+function setReply(composer, quote, headers) {
+  composer.querySelector(".quote")?.remove();
+  if (quote) composer.prepend(quote);
+  part(composer, "[name='fixed.header']").setAttribute("value", headers);
+  const input = part(composer, "textarea");
+  input.focus();
+  // This updates the command below the input.
+  input.dispatchEvent(new Event("input", { bubbles: true }));
+}
+
+/**
+ * Follows a link that begins or cancels a reply, without leaving the page.
+ * @param {HTMLElement} composer
+ * @param {HTMLAnchorElement} link
+ */
+async function followReplyLink(composer, link) {
+  const next = (await load(link.href, {}))?.getElementById("composer");
+  const headers = next?.querySelector("[name='fixed.header']")?.getAttribute("value");
+  // The linked page says why there can be no reply.
+  if (!next || typeof headers !== "string") return location.assign(link.href);
+  setReply(composer, next.querySelector(".quote"), headers);
+}
+
+/**
+ * @param {HTMLElement} composer
+ * @param {Tail} tail
+ */
+function enhanceComposer(composer, tail) {
   let queue = Promise.resolve();
   let unsent = 0;
+  document.addEventListener("click", (event) => {
+    const link = event.target instanceof Element ? event.target.closest("a.reply") : null;
+    if (!(link instanceof HTMLAnchorElement) || event.ctrlKey || event.metaKey || event.shiftKey) return;
+    event.preventDefault();
+    void followReplyLink(composer, link);
+  });
   composer.addEventListener("submit", (event) => {
     const form = event.target;
     if (!(form instanceof HTMLFormElement)) return;
     event.preventDefault();
-    const fields = new URLSearchParams();
-    for (const [name, value] of new FormData(form)) {
-      if (typeof value === "string") fields.append(name, value);
-    }
+    const fields = textFieldsOf(form);
     // The input is emptied at once, so a second click sends nothing, and the same text again is a new message.
     fields.set("_id", crypto.randomUUID());
     form.reset();
-    part(form, "textarea").focus();
+    setReply(composer, null, composer.dataset.headers ?? "");
+    history.replaceState(null, "", new URL(fields.get("_back") ?? "", document.baseURI));
+    tail.setPaused(false);
     part(document, ".scroller").scrollTop = 0;
 
     const count = (/** @type {number} */ change) => {
@@ -277,7 +320,7 @@ function enhanceComposer(composer) {
       part(form, "button").classList.toggle("busy", unsent > 0);
     };
     count(1);
-    queue = queue.then(() => send(composer, form, fields)).catch(reportError).then(() => count(-1));
+    queue = queue.then(() => send(form, fields)).catch(reportError).then(() => count(-1));
   });
   addEventListener("beforeunload", (event) => {
     if (unsent > 0) event.preventDefault();
@@ -291,11 +334,51 @@ function enhanceComposer(composer) {
   if (composer.querySelector(".quote")) composer.querySelector("textarea")?.focus();
 }
 
+/**
+ * Submits a dialog without loading the page again, which would miss the message in an ephemeral room.
+ * @param {HTMLDialogElement} dialog
+ * @param {HTMLFormElement} form
+ */
+async function submitInPlace(dialog, form) {
+  const button = part(form, "button");
+  button.classList.add("busy");
+  const page = await load(form.action, { method: "POST", body: textFieldsOf(form) });
+  button.classList.remove("busy");
+
+  const result = page?.querySelector("main > #result");
+  if (!result) {
+    const failure = page?.querySelector("#result > .bad, #action > .bad, main > .notice.bad");
+    dialog.querySelector(".notice.bad")?.remove();
+    return form.before(failure ?? problem("The console does not answer. The message may have been sent."));
+  }
+  document.querySelector("main > #result")?.remove();
+  part(document, ".feed").before(result);
+  dialog.close();
+}
+
+/** @param {Tail} tail */
+function enhanceEphemeralDialogs(tail) {
+  const onSubmit = (/** @type {SubmitEvent} */ event) => {
+    const form = event.target;
+    if (!(form instanceof HTMLFormElement)) return;
+    const dialog = form.closest("dialog");
+    if (!dialog) return;
+    event.preventDefault();
+    tail.setPaused(false);
+    void submitInPlace(dialog, form);
+  };
+  document.addEventListener("submit", onSubmit, { capture: true });
+}
+
 const controls = document.getElementById("tail");
 const search = document.getElementById("search");
 const composer = document.getElementById("composer");
-if (controls) new Tail(controls).connect();
-if (controls && composer) enhanceComposer(composer);
+if (controls) {
+  const tail = new Tail(controls);
+  tail.connect();
+  if (composer?.querySelector("form")) enhanceComposer(composer, tail);
+  if ("ephemeral" in controls.dataset) enhanceEphemeralDialogs(tail);
+}
 if (search) enhanceSearch(search);
 
 export {};

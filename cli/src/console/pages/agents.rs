@@ -1,5 +1,6 @@
 //! The page that lists the agents, and shows whether each is running and what its inbox holds.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 
 use futures::future::join_all;
@@ -13,12 +14,12 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
 use crate::base::parse;
 use crate::console::action::{Action, Field, Values};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
-use crate::operations::agents;
 use crate::operations::answers;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
+use crate::operations::{Summary, agents};
 
 /// Number of agents per page. It is small because showing one agent needs several requests to the cluster.
 const PAGE_SIZE: usize = 24;
@@ -37,6 +38,7 @@ const CREATE_AGENT: Action = Action {
         Field::flag("plaintext", "Plaintext").help("The nodes can read the agent's tasks.").advanced(),
     ],
     check: Some(reject_tilde_directory),
+    needs: Some(Permission::ClusterAdmin),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let name = values.required("name", str::parse)?;
@@ -60,7 +62,16 @@ const ASK_AGENT: Action = Action {
         Box::pin(async move {
             let name = values.required("name", str::parse)?;
             let wait = values.required("wait", parse::positive_duration)?;
-            let answer = Box::pin(agents::ask(cx, &name, values.input("task").into(), wait)).await?;
+            let is_stored = Cell::new(false);
+            let asking = agents::ask(cx, &name, values.input("task").into(), wait, || is_stored.set(true));
+            let answer = match Box::pin(asking).await {
+                // An error would invite the user to send the task twice.
+                Err(failure) if is_stored.get() => {
+                    let next = "do not send the task again; its answer will be under Answers to you";
+                    return Ok(Summary::default().notify(failure.message).hint(next));
+                }
+                answer => answer?,
+            };
             let summary = answer.summary();
             if answer.outcome.is_err() {
                 cx.notify(&answer.text);
@@ -92,7 +103,8 @@ fn reject_tilde_directory(values: &Values) -> Result<()> {
 
 /// Renders the page of agents. It does not refresh itself, because checking whether an agent is running sends the agent
 /// an empty message.
-async fn agents_page(page: Page) -> Result<View> {
+async fn agents_page(mut page: Page) -> Result<View> {
+    page.look_up_cluster_role().await?;
     let agents: Vec<_> = agents::list(page.bus()).await?.into_iter().collect();
     let (shown, pager) = paginate(&page, &agents, PAGE_SIZE)?;
     let mut cards = Vec::new();

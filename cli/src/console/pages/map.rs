@@ -6,6 +6,7 @@ use maud::{Markup, html};
 use unibus_proto::v1::{GetStatusResponse, NodeStatus};
 
 use crate::base::time::format_duration;
+use crate::console::monitor::Monitor;
 use crate::console::ui::Tone;
 use crate::operations::cluster::status::{self, is_ready};
 
@@ -25,7 +26,7 @@ pub fn node_state_label(node: &NodeStatus) -> (Tone, &'static str) {
 }
 
 /// Draws the nodes on an ellipse, with the links between them. The Nodes page shows the same numbers as a table.
-pub fn render_node_map(status: &GetStatusResponse) -> Markup {
+pub fn render_node_map(status: &GetStatusResponse, monitor: &Monitor) -> Markup {
     let count = status.nodes.len();
     let place = |name: &str| {
         let index = status.nodes.iter().position(|node| node.name == name).unwrap_or_default();
@@ -56,7 +57,10 @@ pub fn render_node_map(status: &GetStatusResponse) -> Markup {
             }
             @for node in &status.nodes {
                 @let (x, y) = place(&node.name);
-                @let (tone, word) = node_state_label(node);
+                @let (tone, word) = match node_state_label(node) {
+                    (Tone::Good, _) if monitor.is_drained(node) => (Tone::Warning, "drained"),
+                    label => label,
+                };
                 g class={ "node " (tone.class()) } {
                     rect x=(x - 44.0) y=(y - 24.0) width="88" height="48" rx="10" {}
                     text.name x=(x) y=(y - 7.0) { (node.name) }

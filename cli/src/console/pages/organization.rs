@@ -10,7 +10,7 @@ use unibus_proto::code::ErrorCode;
 use crate::base::exit::{Failure, Result};
 use crate::base::parse;
 use crate::console::action::{Action, Field, PLAN, Question, Values};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::route::{Routes, error_page, page_handler};
 use crate::console::ui;
 use crate::operations::org::{self, ApplyInput, ExportOptions, OrgFile};
@@ -83,7 +83,8 @@ async fn apply_organization_file(cx: &Context, values: &Values) -> Result<Summar
     Ok(Summary { lines, ..applied.summary() })
 }
 
-async fn organization_page(page: Page) -> Result<View> {
+async fn organization_page(mut page: Page) -> Result<View> {
+    page.look_up_cluster_role().await?;
     let export = html! {
         p {
             "Only admins of the cluster can export. The file lists users, grants, the rooms that you may read with \
@@ -92,7 +93,7 @@ async fn organization_page(page: Page) -> Result<View> {
         }
         @if page.console.hides_bodies {
             p.muted { "There is no download: " (EXPORT_REFUSAL_REASON) "." }
-        } @else {
+        } @else if page.may(Permission::ClusterAdmin) {
             div.buttons { a.button href="organization/export" { "Download org.toml" } }
         }
     };

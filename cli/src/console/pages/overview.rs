@@ -49,7 +49,7 @@ async fn overview_page(page: Page) -> Result<View> {
         }
         div #cluster.columns data-live {
             @if let Some(status) = &status {
-                (ui::card("Nodes and round trips", render_node_map(&status.value)))
+                (ui::card("Nodes and round trips", render_node_map(&status.value, monitor)))
                 (ui::card("Disks", html! { (render_disks_table(status)) (render_last_backup(&attention)) }))
             }
         }

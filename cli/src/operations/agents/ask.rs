@@ -39,8 +39,14 @@ impl Answer {
     }
 }
 
-/// Gives an agent a task, and waits at most `wait` for its answer.
-pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) -> Result<Answer> {
+/// Gives an agent a task, and waits at most `wait` for its answer. `on_stored` is called once the task is stored.
+pub async fn ask(
+    cx: &Context,
+    agent: &Handle,
+    task: Vec<u8>,
+    wait: Duration,
+    on_stored: impl FnOnce(),
+) -> Result<Answer> {
     let bus = &bus(cx.client.clone())?;
     let step = format!("ask {agent}");
     let inbox = AgentRoom::In.of_user(agent).map_err(Failure::usage)?;
@@ -57,6 +63,7 @@ pub async fn ask(cx: &Context, agent: &Handle, task: Vec<u8>, wait: Duration) ->
     let thread = random_hex_id();
     let envelope = Envelope { text, thread: Some(thread.clone()), reply_to: Some(room.clone()), files: Vec::new() };
     let sequence = publisher.send(envelope.to_message()).await.during(&step)?.sequence;
+    on_stored();
     // The task is stored even if this fails, and the nodes then forget the producer later.
     drop(publisher.release().await);
 

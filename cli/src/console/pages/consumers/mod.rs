@@ -43,7 +43,7 @@ async fn all_consumers_page(page: Page) -> Result<View> {
     let rows = html! {
         @for consumer in &list.consumers {
             tr {
-                td { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                td.name { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
                 td { a href={ "rooms/" (consumer.subject) "/consumers" } { (ui::text(&consumer.subject)) } }
                 (render_shared_cells(&page, consumer))
             }
@@ -87,7 +87,7 @@ fn filter_consumers_table(page: &Page, filters: &[FilterConsumer]) -> Markup {
         };
         html! {
             tr {
-                td { strong { (ui::text(&consumer.name)) } }
+                td.name { strong { (ui::text(&consumer.name)) } }
                 td { a href=(link("rooms", &[("filter", &consumer.filter)])) { (ui::text(&consumer.filter)) } }
                 td { (paused_badge(consumer.paused)) }
                 td { div.buttons {
@@ -122,7 +122,7 @@ async fn room_consumers_page(page: Page) -> Result<View> {
     let rows = html! {
         @for consumer in shown {
             tr {
-                td { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
+                td.name { a href=(consumer_page_url(&page, consumer)) { (ui::text(&consumer.name)) } }
                 (render_shared_cells(&page, consumer))
                 td.number { (format_oldest_age(consumer)) }
             }

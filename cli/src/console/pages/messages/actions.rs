@@ -8,7 +8,7 @@ use crate::base::exit::Result;
 use crate::base::output::preview;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field, Values};
-use crate::console::page::Page;
+use crate::console::page::{Page, Permission, link};
 use crate::operations::files::{self, FileUpload};
 use crate::operations::publish::{PublishOptions, PublishRun};
 use crate::operations::request::request;
@@ -16,6 +16,8 @@ use crate::operations::rooms::delete;
 use crate::operations::{Context, Summary};
 use crate::session::{bus, publisher_on};
 
+/// Name of the hidden form value that holds the thread in which a file is uploaded.
+const THREAD_FIELD: &str = "_thread";
 const SUBJECT: Field = Field::argument("subject", "Room");
 const HEADERS: Field =
     Field::option("header", "Headers").repeated().example("trace-id:7f3a").help("One name:value on each line.");
@@ -32,6 +34,7 @@ const PUBLISH: Action = Action {
         Field::option("id", "Id").advanced().example("order-17").help("The room stores only one message with this id."),
         Field::option("ttl", "Time to live").advanced().example("10m").help("An expired message is not delivered."),
     ],
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(publish(cx, values)))
 };
 pub const SEND_TO_CONVERSATION: Action = Action {
@@ -40,6 +43,7 @@ pub const SEND_TO_CONVERSATION: Action = Action {
     help: "Sends a message to the conversation.",
     words: &["pub"],
     fields: &[SUBJECT, Field::text("body", "Your message").required(true), HEADERS],
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(publish(cx, values)))
 };
 const UPLOAD_FILE: Action = Action {
@@ -53,6 +57,7 @@ const UPLOAD_FILE: Action = Action {
         Field::file_name("name", "Name").help("By default, the file keeps its own name."),
         Field::option("id", "Id").advanced().example("report-may").help("The room stores only one file with this id."),
     ],
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(put_file(cx, values)))
 };
 const SEND_REQUEST: Action = Action {
@@ -62,6 +67,7 @@ const SEND_REQUEST: Action = Action {
     words: &["request"],
     fields: &[SUBJECT, Field::text("body", "Request")],
     shows_bodies: true,
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
@@ -110,7 +116,8 @@ async fn put_file(cx: &Context, values: &Values) -> Result<Summary> {
     let name = Some(values.get("name")).filter(|name| !name.is_empty()).or(values.file_name()).unwrap_or_default();
     let content = values.input("file");
     let step = format!("put a file into {subject}");
-    let input = FileUpload { subject: &subject, name, id, size: Some(content.len() as u64), step: &step };
+    let thread = Some(values.get(THREAD_FIELD)).filter(|thread| !thread.is_empty());
+    let input = FileUpload { subject: &subject, name, id, size: Some(content.len() as u64), thread, step: &step };
 
     let bus = bus(cx.client.clone())?;
     let publisher = publisher_on(&bus, &subject, |publisher| publisher).await?;
@@ -132,8 +139,10 @@ pub fn render_list_buttons(page: &Page, room: &ViewedRoom) -> Markup {
     }
 }
 
-/// Renders the button that uploads a file, or nothing if the room is ephemeral.
+/// Renders the button that uploads a file to the conversation or its open thread, or nothing if the room is ephemeral.
 pub fn render_upload_button(page: &Page, room: &ViewedRoom) -> Markup {
-    let form = UPLOAD_FILE.form_for(page).with("subject", &room.subject).back_to(room.path("conversation"));
+    let thread = page.query("thread").unwrap_or_default();
+    let back = link(&room.path("conversation"), &[("thread", thread)]);
+    let form = UPLOAD_FILE.form_for(page).with("subject", &room.subject).with(THREAD_FIELD, thread).back_to(back);
     html! { @if room.is_stored() { (form.button(UPLOAD_FILE.label)) } }
 }

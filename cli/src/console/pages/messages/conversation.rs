@@ -88,6 +88,8 @@ fn empty_placeholder(room: &ViewedRoom, is_partial: bool) -> Markup {
         ui::empty_state("This room stores no messages", html! { "New messages appear here while this tab is visible." })
     } else if is_partial {
         ui::empty_state("No messages in this part of the room", html! { "Try the earlier or the newest ones." })
+    } else if room.has_deleted_messages() {
+        ui::empty_state("No messages are left", html! { "The earlier ones were deleted." })
     } else {
         ui::empty_state("No messages yet", html! { "Write the first one below." })
     }
@@ -106,13 +108,15 @@ fn render_message_composer(page: &Page, room: &ViewedRoom, answered: Option<&Ope
         }
         _ => message,
     };
+    // The script uses these headers for the messages that follow a reply.
+    let later_headers = page.query("thread").map(|thread| format!("{}:{thread}", headers::THREAD)).unwrap_or_default();
     html! {
-        div #composer.stack {
+        div #composer.stack data-headers=(later_headers) {
             @if let Some(Opened { message, refusal, .. }) = answered {
                 div.quote {
                     p.about {
                         span { "Replying to " strong { (row::render_sender(message)) } " #" (message.sequence.0) }
-                        a href=(page.url_with(&[("reply", "")])) { "Cancel" }
+                        a.reply href=(page.url_with(&[("reply", "")])) { "Cancel" }
                     }
                     (row::render_content(page, message, *refusal, &Envelope::of(message)))
                 }

@@ -36,7 +36,9 @@ async fn stored_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
         div.feed.stack {
             @if is_newest { (tail::render_controls(room, &[])?) }
             (row::render_table(&slice.rows))
-            @if is_newest && !slice.has_older {
+            @if is_newest && !slice.has_older && room.has_deleted_messages() {
+                (ui::empty_state("No messages are left", html! { "The earlier ones were deleted." }))
+            } @else if is_newest && !slice.has_older {
                 (ui::empty_state("No messages yet", html! {
                     "Publish one with the button above, or with "
                     (ui::command(&page.command_line(&["pub", room.subject.as_str(), "hello"])))
@@ -84,7 +86,7 @@ fn ephemeral_room_view(page: &Page, room: &ViewedRoom) -> Result<View> {
 async fn resolve_start_position(page: &Page, room: &ViewedRoom) -> Result<Option<Start>> {
     const STEP: &str = "go to a message";
     let invalid = |why| Failure::usage(format!("{STEP}: {why}")).remedy("go back and correct it");
-    Ok(match page.query("from").map(place::any).transpose().map_err(invalid)? {
+    Ok(match row::sought_place(page).as_deref().map(place::any).transpose().map_err(invalid)? {
         None | Some(Place::Latest) => None,
         Some(Place::Earliest) => Some(Start::Earliest),
         Some(Place::Message(message)) => match page.client().resolve(&room.subject, message).await.during(STEP)? {

@@ -62,6 +62,11 @@ impl ViewedRoom {
         self.info.policy.is_some_and(|policy| policy.persist)
     }
 
+    /// Returns whether a purge or the retention has deleted the room's first message, which has sequence 1.
+    fn has_deleted_messages(&self) -> bool {
+        self.info.floor > 1
+    }
+
     /// Returns the URL of this room's tab `page`, such as `messages`, relative to the console's root.
     fn path(&self, page: &str) -> String {
         format!("rooms/{}/{page}", self.subject)

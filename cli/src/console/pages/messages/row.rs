@@ -8,7 +8,7 @@ use unibus_proto::v1::Blob;
 
 use crate::base::output::bytes;
 use crate::base::parse::message_place;
-use crate::console::page::{Page, link};
+use crate::console::page::{Page, Permission, link};
 use crate::console::ui::{self, Tone};
 use crate::operations::envelope::{Envelope, OUTCOME_FAILED, OUTCOME_LATER, outcome_of};
 
@@ -29,6 +29,13 @@ pub fn message_url(message: &Received) -> String {
     format!("rooms/{}/messages/{}", message.subject, message.sequence.0)
 }
 
+/// Returns the sequence or time to which the user has jumped. A sequence may be written as pages show it: `#4,711`.
+pub fn sought_place(page: &Page) -> Option<String> {
+    let typed = page.query("from")?.trim();
+    let digits = typed.trim_start_matches('#').replace(',', "");
+    Some(if digits.parse::<u64>().is_ok() { digits } else { typed.to_owned() })
+}
+
 fn stored_sequence(message: &Received) -> Option<u64> {
     (!message.ephemeral).then_some(message.sequence.0)
 }
@@ -44,8 +51,9 @@ pub fn list_row(page: &Page, message: &Received, refusal: Option<Refusal>, excer
     let file = message.blob();
     let (characters_max, headers_max) =
         if message.ephemeral { (TEXT_CHARACTERS_MAX, usize::MAX) } else { (PREVIEW_CHARACTERS_MAX, HEADERS_MAX) };
+    let is_sought = sought_place(page).is_some_and(|place| place.parse() == Ok(message.sequence.0));
     html! {
-        tr.whole[message.ephemeral] data-sequence=[stored_sequence(message)] {
+        tr.whole[message.ephemeral] data-sequence=[stored_sequence(message)] aria-current=[is_sought.then_some("true")] {
             td.number { @if message.ephemeral { "–" } @else { a href=(message_url(message)) { (message.sequence.0) } } }
             td.muted { (ui::time(message.time_ms)) }
             td { (render_sender(message)) }
@@ -119,8 +127,8 @@ pub fn conversation_entry(
                     Some(OUTCOME_FAILED) => (ui::badge(Tone::Bad, "has given up")),
                     _ => {}
                 }
-                @if !message.ephemeral {
-                    a href=(link(&conversation, &[("thread", thread.unwrap_or_default()), ("reply", &sequence)])) {
+                @if !message.ephemeral && page.may(Permission::Publish) {
+                    a.reply href=(link(&conversation, &[("thread", thread.unwrap_or_default()), ("reply", &sequence)])) {
                         "Reply" span.hidden { " to #" (sequence) }
                     }
                 }

@@ -11,7 +11,7 @@ use super::{SUBJECT, badges};
 use crate::base::exit::Result;
 use crate::base::output::{hex, thousands};
 use crate::console::action::{Action, Effect, Field, Values};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::pages::paging::paginate;
 use crate::console::ui::{self, Tone};
 use crate::operations::rooms::member::{self, Member};
@@ -37,6 +37,7 @@ pub(super) const ADD: Action = Action {
         USER.example("bob"),
         Field::option("role", "Role").choice(ROLES).required(true).help(ROLES_HELP),
     ],
+    needs: Some(Permission::Manage),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let role = values.optional("role", parse_role)?.unwrap_or(RoomRole::Member);
@@ -53,6 +54,7 @@ pub(super) const CHANGE_ROLE: Action = Action {
     help: "The new role applies at once, also to programs that are running.",
     words: &["room", "member", "role"],
     fields: &[SUBJECT, USER, Field::argument("role", "Role").choice(ROLES).help(ROLES_HELP)],
+    needs: Some(Permission::Manage),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             Ok(member::set_role(cx, parse_member(values)?, values.required("role", parse_role)?).await?.summary())
@@ -146,7 +148,7 @@ fn render_member_row(page: &Page, room: &Room, member: &RoomMember, mark: &Marku
                     (form(&SHARE_KEYS).button("Share keys"))
                 }
                 (form(&CHANGE_ROLE).suggest("role", role).button("Change role"))
-                (form(&REMOVE).button("Remove"))
+                @if is_own || page.may(Permission::Manage) { (form(&REMOVE).button("Remove")) }
             } }
         }
     }

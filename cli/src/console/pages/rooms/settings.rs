@@ -9,7 +9,7 @@ use crate::base::output::{bytes, thousands};
 use crate::base::parse;
 use crate::base::time::{Disambiguation, exact_duration, now_ms, rfc3339};
 use crate::console::action::{Action, Effect, Field, Values};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::ui;
 use crate::operations::place::{self, Place};
 use crate::operations::rooms::settings::{RetentionChange, RoomUpdate, update};
@@ -38,6 +38,7 @@ pub(super) const CHANGE_RETENTION: Action = Action {
            queue makes its publishers wait, and any other room deletes its oldest messages.",
     words: &["room", "update"],
     fields: &[SUBJECT, RETAIN.example("unchanged"), RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES, ID_WINDOW],
+    needs: Some(Permission::Manage),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = RoomUpdate { retain: parse_retention(values)?, ..RoomUpdate::default() };
@@ -60,6 +61,7 @@ pub(super) const CHANGE_ACCESS: Action = Action {
             .help("A member's identity file is enough to read the room. This gives up forward secrecy."),
         Field::flag("forward-secret", "Switch to forward secrecy").help(FORWARD_SECRET_HELP),
     ],
+    needs: Some(Permission::Manage),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let input = RoomUpdate {
@@ -87,6 +89,7 @@ pub(super) const PURGE: Action = Action {
     ],
     pin: Some(|values, room| make_position_absolute(values, "before", room)),
     effect: Effect::Destroys,
+    needs: Some(Permission::Delete),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let subject = values.required("subject", str::parse)?;
@@ -102,6 +105,7 @@ pub(super) const REMOVE: Action = Action {
     fields: &[SUBJECT],
     effect: Effect::Destroys,
     next: Some(|_| "rooms".into()),
+    needs: Some(Permission::Delete),
     ..Action::with_run(|cx, values| {
         Box::pin(
             async move { Ok(delete::remove(cx, &values.required("subject", str::parse)?, false).await?.summary()) },

@@ -2,6 +2,8 @@
 //! revision.
 
 use axum::response::Response;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use maud::{Markup, html};
 use unibus_client::state::{Change, Entry, History, RoomState, StateKind};
 use unibus_proto::code::ErrorCode;
@@ -15,12 +17,12 @@ use crate::base::output::bytes;
 use crate::base::parse;
 use crate::base::time::exact_duration;
 use crate::base::warning::WarningCode;
-use crate::console::action::{Action, Effect, Field, Form, Question, Values};
-use crate::console::page::{Page, View, link};
+use crate::console::action::{Action, Conflict, Effect, Field, Form, Question, Values};
+use crate::console::page::{Page, Permission, View, link};
 use crate::console::route;
 use crate::console::ui::{self, Tone};
 use crate::http::attachment;
-use crate::operations::state::{Conditions, StateSource, failure, keys, state_of};
+use crate::operations::state::{self, Conditions, StateSource, failure, keys, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::During;
 
@@ -41,6 +43,8 @@ pub const EDIT: Action = Action {
     help: "Replaces the value, unless somebody else has changed the key since its page was loaded.",
     words: &["kv", "put"],
     fields: &[SUBJECT, KEY, VALUE, TTL, REVISION],
+    conflict: Some(look_up_other_change),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| {
         Box::pin(async move { put_key(cx, values, values.required("if-revision", parse::number)?).await })
     })
@@ -65,6 +69,7 @@ pub const DELETE: Action = Action {
         name: values.get("key").trim().into(),
     }),
     next: Some(|values| format!("rooms/{}/keys", values.get("subject"))),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(delete_key(cx, values)))
 };
 
@@ -86,8 +91,41 @@ pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Sum
         warnings.push(WarningCode::UntrimmedValue.with("the value ends with a newline, which is stored with it"));
     }
     cx.warn_or_refuse(warnings)?;
-    let stored = keys::put(StateSource::Direct(&cx.client, &subject), put).await?;
+    let name = put.name.clone();
+    let stored = keys::put(StateSource::Direct(&cx.client, &subject), put).await;
+    let stored = stored.map_err(|refused| explain_conflict(refused.into(), &name, revision))?;
     Ok(stored.warning("the time to live `keep`").into_iter().fold(stored.summary(), Summary::warn))
+}
+
+/// Rewords the failure of a write that expected the key `name` at `revision`, if the key has another one.
+fn explain_conflict(failure: Failure, name: &str, revision: u64) -> Failure {
+    if failure.code != "CONDITION_FAILED" {
+        return failure;
+    }
+    let found = if revision == 0 { "already exists" } else { "was changed since its page was loaded" };
+    Failure { message: format!("key {name:?} {found}; your value was not stored"), remedy: None, ..failure }
+}
+
+/// Looks up the change that has kept the form's value from being stored.
+fn look_up_other_change<'a>(page: &'a Page, values: &'a Values) -> BoxFuture<'a, Result<Conflict>> {
+    let look_up = async {
+        let subject = subject_of(values)?;
+        let entry = state::get(StateSource::Direct(page.client(), &subject), StateKind::Key, values.get("key")).await?;
+        let change = html! {
+            @if let Some(entry) = &entry {
+                p { (ui::text(&entry.user)) " wrote this value at " (ui::time(entry.time_ms)) ":" }
+                p {
+                    @if let Ok(value) = entry.value() { (ui::body(page, value, OLD_VALUE_CHARACTERS_MAX)) }
+                    (unreadable_badge(entry))
+                }
+                p { "Submit the form again to replace it." }
+            } @else {
+                p { "The key was deleted, or has expired. Submit the form again to create it." }
+            }
+        };
+        Ok(Conflict { notice: ui::notice(Tone::Warning, change), revision: entry.map_or(0, |entry| entry.revision) })
+    };
+    look_up.boxed()
 }
 
 async fn delete_key(cx: &Context, values: &Values) -> Result<Summary> {
@@ -162,7 +200,7 @@ impl<'a> ViewedKey<'a> {
         html! {
             div.columns {
                 (ui::card("Value", html! { (ui::fact_list(&facts)) (value) }))
-                (ui::card("Edit", self.render_editor(entry)))
+                @if page.may(Permission::Publish) { (ui::card("Edit", self.render_editor(entry))) }
             }
         }
     }

@@ -9,7 +9,7 @@ use super::listing::{Listing, render_expiry, unreadable_badge};
 use crate::base::exit::Result;
 use crate::base::output::bytes;
 use crate::console::action::Action;
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::ui;
 
 pub const CREATE: Action = Action {
@@ -20,6 +20,7 @@ pub const CREATE: Action = Action {
     words: &["kv", "put", "--if-absent"],
     fields: &[SUBJECT, KEY, VALUE, TTL],
     next: Some(|values| key_page_url(values.get("subject"), values.get("key"))),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(put_key(cx, values, 0)))
 };
 

@@ -12,7 +12,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::thousands;
 use crate::base::parse;
 use crate::console::action::{Action, Effect, Field, Question, Values, outdated_form_error};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::ui::{self, Tone};
 use crate::operations::people::succession::{check_none_left, handover_summary};
 use crate::operations::state::schedules::{self, PutSchedule, has_other_zone_rules};
@@ -42,12 +42,10 @@ pub const PUT: Action = Action {
         Field::option("in", "Or once, after").help("A delay such as 8h."),
         Field::option("at", "Or once, at").help("A local time such as 2027-01-04 09:00.").advanced(),
         Field::option("zone", "Time zone of the cron expression").example("UTC").advanced(),
-        Field::option("header", "Headers")
-            .repeated()
-            .help("NAME:VALUE on each line. They are never encrypted.")
-            .advanced(),
+        Field::option("header", "Headers").repeated().help("NAME:VALUE on each line.").advanced(),
     ],
     check: Some(reject_leading_dash),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(put_schedule(cx, values)))
 };
 pub const RESUME: Action = Action {
@@ -57,6 +55,7 @@ pub const RESUME: Action = Action {
     words: &["schedule", "resume"],
     fields: &[SUBJECT, NAME],
     verify: Some(verify_schedule_unchanged),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(resume_schedule(cx, values)))
 };
 pub const REMOVE: Action = Action {
@@ -74,6 +73,7 @@ pub const REMOVE: Action = Action {
         ),
         name: values.get("name").trim().into(),
     }),
+    needs: Some(Permission::Publish),
     ..Action::with_run(|cx, values| Box::pin(remove_schedule(cx, values)))
 };
 
@@ -106,9 +106,15 @@ async fn resume_schedule(cx: &Context, values: &Values) -> Result<Summary> {
 async fn remove_schedule(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let conditions = Conditions { if_revision: values.optional("if-revision", parse::number)?, fence: None };
-    let removed =
-        schedules::remove(StateSource::Direct(&cx.client, &subject), &parse_schedule_name(values)?, conditions).await?;
-    Ok(removed.require_found()?.summary())
+    let name = parse_schedule_name(values)?;
+    let removed = schedules::remove(StateSource::Direct(&cx.client, &subject), &name, conditions).await;
+    match removed.map_err(Failure::from) {
+        Err(failure) if failure.code == "CONDITION_FAILED" => Err(outdated_form_error(&match failure.revision {
+            None | Some(0) => format!("schedule {name:?} has published its last message, or was removed,"),
+            Some(_) => format!("schedule {name:?} was changed"),
+        })),
+        removed => Ok(removed?.require_found()?.summary()),
+    }
 }
 
 /// Fails if the schedule was changed or removed since the page was loaded.

@@ -22,7 +22,7 @@ pub async fn run(command: &AgentCommand, global: &Global, out: Output) -> Result
         AgentCommand::Ask { name, task, wait } => {
             let task =
                 value::read(task.as_str(), out).await.map_err(|failure| failure.during(format!("ask {name}")))?;
-            print_answer(Box::pin(agents::ask(&cx, name, task, *wait)).await?, out)
+            print_answer(Box::pin(agents::ask(&cx, name, task, *wait, || {})).await?, out)
         }
         AgentCommand::List => list_agents(&bus(cx.client)?, out).await,
     }

@@ -87,7 +87,7 @@ async fn upload_file(
     }
 
     let mut bar = TransferProgress::new(size, out);
-    let input = FileUpload { subject, name: &name, id, size, step: &step };
+    let input = FileUpload { subject, name: &name, id, size, thread: None, step: &step };
     internal::mute_verdict_warnings(bus.client());
     let stored = files::put(bus, &publisher, input, file, |read| bar.add(read)).await?;
     bar.end();
