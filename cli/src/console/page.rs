@@ -19,7 +19,7 @@ use crate::base::exit::{Failure, Result};
 /// Name of the query parameter that identifies a submitted form, whose result the page then shows.
 pub const RESULT_KEY_PARAMETER: &str = "done";
 
-/// What a user needs for an action.
+/// A right or role that a user needs for an action.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Permission {
     /// The right to publish in the page's room, which includes writing its keys and schedules.

@@ -1,4 +1,4 @@
-//! Finds out what the user may not do, so that pages do not offer it. The nodes still decide about each action.
+//! Looks up the permissions that the user lacks, so that pages offer no such action. The nodes still check each one.
 
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{Right, Room, RoomRole, UserRole};
