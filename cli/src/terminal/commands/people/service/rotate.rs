@@ -249,10 +249,6 @@ impl Rotation<'_> {
         let was_dead =
             overlaps && self.old_identity.is_some() && Box::pin(rekey::sign_in_with_old_secret(self)).await?.is_none();
         self.save_new_secret(&bundle)?;
-        // A profile has its own addresses, which follow the nodes.
-        if !matches!(self.target, SecretDestination::Identity(_)) {
-            bundle::record_addresses(client, &bundle.identity, &bundle.nodes).await?;
-        }
         let service = bundle::bus_of(client, &bundle)?;
         let rooms = service.client().list_rooms(None).await.during("list its rooms")?;
         Box::pin(self.warn_about_rooms(&bundle, &rooms)).await;
@@ -269,7 +265,12 @@ impl Rotation<'_> {
         {
             return Err(file_failure(error));
         }
-        self.print_rotation_result(&bundle, &ended, overlaps, was_dead, &left)
+        let exit = self.print_rotation_result(&bundle, &ended, overlaps, was_dead, &left)?;
+        // A bundle that is printed exists only now. A profile has its own addresses, which follow the nodes.
+        if !matches!(self.target, SecretDestination::Identity(_)) {
+            bundle::record_addresses(client, &bundle.identity, &bundle.nodes).await?;
+        }
+        Ok(exit)
     }
 
     fn save_new_secret(&self, bundle: &CredentialBundle) -> Result<()> {
