@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use unibus_client::{Client, ProfileNodes};
+use unibus_client::{Client, Credentials, ProfileNodes};
 
 /// Interval at which a long-running command saves the node addresses for its profile.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
@@ -38,4 +38,11 @@ impl NodeAddressRecorder {
             nodes.follow(client).ok();
         }
     }
+}
+
+/// Returns the addresses with which a second identity can reach the cluster of `credentials`. They include those that a
+/// profile has learnt, because all of its own may have been retired.
+pub fn known_addresses(credentials: &Credentials) -> Vec<String> {
+    let profile = credentials.profile_nodes();
+    credentials.nodes().iter().chain(profile.iter().flat_map(|nodes| nodes.learnt())).cloned().collect()
 }

@@ -193,6 +193,12 @@ impl<'a> Repeater<'a> {
     async fn give(&mut self, room: &Room, gift: &JournalGift) -> Result<(), Error> {
         let subject = &room.subject;
         let Ok(user) = &gift.user.parse::<Handle>() else { return Ok(()) };
+        let found = self.by_anyone(&gift.actor, |bus| Box::pin(bus.client.user(user))).await?;
+        // A user who has been revoked since gets nothing, and no step is left for them.
+        if found.is_ok_and(|found| found.status() == UserStatus::Revoked) {
+            return Ok(());
+        }
+
         match &gift.gift {
             Some(Gift::HandOver(hand_over)) if room.restored.members.contains_key(&hand_over.from) => {
                 let Ok(from) = &hand_over.from.parse::<Handle>() else { return Ok(()) };

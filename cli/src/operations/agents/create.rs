@@ -17,6 +17,7 @@ use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 use crate::operations::people::root::pass_head_on;
 use crate::operations::people::{trust, user};
 use crate::operations::{Context, Summary};
+use crate::session::follow::known_addresses;
 use crate::session::profile::{ProfileStore, absolute};
 use crate::session::{During, bus};
 
@@ -84,7 +85,7 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
                 .with(format!("work queues keep no jobs for {name} until the agent runs: {}", error.message)),
         );
     }
-    let profile = Profile::new(absolute(&path)?, find_or_write_ca_file(cx, &path)?, cx.credentials.nodes().into());
+    let profile = Profile::new(absolute(&path)?, find_or_write_ca_file(cx, &path)?, known_addresses(cx.credentials));
     // A profile that is in use because it is the only one would no longer be.
     if let Some((only, ProfileChoice::Only)) = profiles.choose_name(None)? {
         profiles.set_current(&only)?;

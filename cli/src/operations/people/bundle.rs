@@ -61,22 +61,15 @@ pub fn load_keeper(name: &Handle, path: &Path, output: Option<&Path>) -> Result<
     Ok(Some(keeper))
 }
 
-/// Returns a client that signs in with `identity`, and uses the same node addresses as `caller`.
-pub fn client_of(caller: &Client, identity: &Identity) -> Client {
-    let client = caller.as_user(identity.clone());
-    client.add_nodes(&caller.node_addresses());
-    client
-}
-
 /// Returns a [`Keeper`], which can rotate a service's credentials. It signs in with the credentials `keeper`, and uses
 /// the same node addresses as `caller`.
 pub fn keeper(caller: &Client, keeper: &CredentialBundle) -> Result<Keeper> {
-    Ok(Keeper::new(Unibus::from_client(client_of(caller, &keeper.identity)).keys_in_memory())?)
+    Ok(Keeper::new(Unibus::from_client(caller.as_user(keeper.identity.clone())).keys_in_memory())?)
 }
 
 /// Returns a [`Unibus`] that signs in with a service's credentials `bundle`, and obeys their trust file.
 pub fn bus_of(caller: &Client, bundle: &CredentialBundle) -> Result<Unibus> {
-    Ok(Unibus::from_client(client_of(caller, &bundle.identity)).keys_in_memory().trusting(trust_of(bundle)?))
+    Ok(Unibus::from_client(caller.as_user(bundle.identity.clone())).keys_in_memory().trusting(trust_of(bundle)?))
 }
 
 /// Parses the trust file in a service's credentials. The result is empty if they have none.
@@ -125,7 +118,7 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> R
     let earlier_root = identity.root();
     let mut bundle = build_unfinished(cx, identity).await?;
     let name = &bundle.identity.handle;
-    let service = client_of(&cx.client, &bundle.identity);
+    let service = cx.client.as_user(bundle.identity.clone());
     service.who_am_i().await.during(format!("sign in as {name}"))?;
     let trust = Box::pin(trust::renew(cx, &service, earlier)).await?;
 
@@ -170,7 +163,7 @@ pub fn confirm_other_authority(cx: &Context, file: &Path, ca: &str) -> Result<()
 /// Tells the cluster that `addresses` are in the newest credential bundle of the user `identity`, so that it keeps the
 /// last of those nodes. Call it after saving the bundle to its file.
 pub async fn record_addresses(caller: &Client, identity: &Identity, addresses: &[String]) -> Result<()> {
-    client_of(caller, identity).record_addresses(addresses.to_vec()).await.during("record the bundle's addresses")
+    caller.as_user(identity.clone()).record_addresses(addresses.to_vec()).await.during("record the bundle's addresses")
 }
 
 /// Warns about each of `rooms` that a service with the credentials `bundle` would not trust, and would therefore refuse

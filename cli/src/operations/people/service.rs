@@ -231,7 +231,7 @@ async fn register_if_lost(client: &Client, keeper: &CredentialBundle, deployed: 
     let identity = &deployed.identity;
     let (known, _) = device::devices(client, &identity.handle, step).await?;
     if known.iter().all(|device| device.id != identity.device_id()) {
-        bundle::client_of(client, &keeper.identity).add_device(identity).await.during(step)?;
+        client.as_user(keeper.identity.clone()).add_device(identity).await.during(step)?;
         // This gives the device the keyrings of the service's rooms.
         bundle::keeper(client, keeper)?.current().await.during(step)?;
     }
@@ -394,7 +394,7 @@ async fn register_and_join_rooms(
 ) -> Result<()> {
     let client = &cx.client;
     // The first sign-in publishes the device list.
-    let service = bundle::client_of(client, &bundle.identity);
+    let service = client.as_user(bundle.identity.clone());
     service.who_am_i().await.during("sign in as the service")?;
     for filter in &input.creates {
         let granted = client.add_grant(&Principal::User(input.name.clone()), filter, &[Right::Create]).await;

@@ -20,6 +20,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
 use crate::base::time::{now_ms, rfc3339};
 use crate::base::warning::WarningCode;
+use crate::session::follow::known_addresses;
 use crate::session::{self, During, Session};
 use crate::terminal::args::{Global, TrustOpenArgs};
 use crate::terminal::dialog::confirm_loss;
@@ -141,7 +142,7 @@ fn load_root(plan: &Path, operator: &Credentials) -> Result<Option<Credentials>>
     let variables = [
         ("UNIBUS_CREDENTIALS_FILE", file.into_os_string()),
         ("UNIBUS_CA", operator.ca().into()),
-        ("UNIBUS_NODES", operator.nodes().join(",").into()),
+        ("UNIBUS_NODES", known_addresses(operator).join(",").into()),
     ];
     Ok(Some(Environment::of(variables).load_variables()?))
 }
@@ -166,6 +167,7 @@ async fn repeat_room_changes(session: &Session, root: Option<&Credentials>, glob
     let mut buses: Vec<Unibus> = vec![session::bus(session.client.clone())?];
     if let Some(root) = root {
         let client = root.client(|config| config.patience(global.timeout));
+        client.add_nodes(&global.node);
         session::attach_journal(&client);
         buses.push(root.bus(client));
     }

@@ -11,8 +11,7 @@ use crate::base::output::Output;
 use crate::base::warning::WarningCode;
 use crate::operations::Context;
 use crate::operations::people::bundle::{
-    client_of, confirm_other_authority, file_failure, is_unfinished, record_addresses, renewed, trust_of,
-    warn_of_refusals,
+    confirm_other_authority, file_failure, is_unfinished, record_addresses, renewed, trust_of, warn_of_refusals,
 };
 use crate::session::During;
 use crate::terminal::args::ServiceRefreshArgs;
@@ -47,7 +46,7 @@ async fn refresh_file(cx: &Context, path: &Path, earlier: CredentialBundle, out:
     if is_unfinished(&earlier) {
         bundle.trust = None;
     }
-    let service = client_of(&cx.client, &bundle.identity);
+    let service = cx.client.as_user(bundle.identity.clone());
     let rooms = service.list_rooms(None).await.during("list its rooms")?;
     bundle.replace(path).map_err(file_failure)?;
     // No program starts from a keeper.

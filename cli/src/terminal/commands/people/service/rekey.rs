@@ -129,7 +129,7 @@ async fn generate_keeper(rotation: &Rotation<'_>) -> Result<Identity> {
 /// works.
 pub async fn sign_in_with_old_secret(rotation: &Rotation<'_>) -> Result<Option<Unibus>> {
     let Some((identity, trust)) = &rotation.old_identity else { return Ok(None) };
-    let client = bundle::client_of(&rotation.cx.client, identity);
+    let client = rotation.cx.client.as_user(identity.clone());
     match client.who_am_i().await {
         Ok(_) => Ok(Some(Unibus::from_client(client).keys_in_memory().trusting(trust.clone()))),
         Err(error) if error.is_transient() => Err(error).during("sign in as the service"),
@@ -166,7 +166,7 @@ pub async fn replace_key(rotation: &Rotation<'_>, keeper: &Identity) -> Result<V
     let missing = client.rekey_user(&card).await.during("replace its key")?.missing;
     left.extend(missing.iter().map(|place| format!("the new key is not confirmed yet: {place}")));
     user::pin_key(rotation.cx, &card).await?;
-    let as_keeper = Unibus::from_client(bundle::client_of(client, keeper)).keys_in_memory();
+    let as_keeper = Unibus::from_client(client.as_user(keeper.clone())).keys_in_memory();
     as_keeper.client().who_am_i().await.during("sign in as the keeper")?;
     let kept = as_keeper.keys().take_keyrings(&held).await.during("give its keyrings to the new key")?;
     let kept: BTreeSet<_> = kept.into_iter().collect();
