@@ -277,6 +277,9 @@ fn a_restore_with_an_outdated_copy_of_the_plan_does_not_replace_the_bundle() {
     assert_eq!(authority("from-old.bundle"), retired);
     restores("--out fresh --bundle fresh.bundle");
     assert!(![&retired, &current].contains(&&authority("fresh.bundle")));
+    let unasked = failure(&site.restore("--ca live/ca --out new --bundle live.bundle"));
+    assert!(unasked.contains("no admin's profile") && unasked.contains("move this file away"), "{unasked}");
+    fs::rename(site.at("live.bundle"), site.at("lost.bundle")).unwrap();
     restores("--ca live/ca --out new --bundle live.bundle");
     assert_eq!(authority("live.bundle"), current);
 }

@@ -207,6 +207,25 @@ fn a_cluster_whose_plan_and_root_were_lost_with_the_hosts_is_opened_by_install()
 }
 
 #[test]
+fn a_profile_whose_own_addresses_are_retired_finishes_the_opening() {
+    let mut site = Site::install();
+    site.add_person("bob");
+    site.home.ok("unibusctl backup create saved && unibusctl room member remove cards bob --yes");
+    let profile: serde_json::Value = serde_json::from_str(&site.home.ok("unibusctl profile show --json")).unwrap();
+    let address = profile["nodes"][0].as_str().unwrap();
+    site.home.ok(&format!("sed -i s/{address}/127.0.0.1:1/ config/unibus/profiles/*.json"));
+    let learnt = serde_json::json!({
+        "format": "unibus.nodes.v1", "written": ["127.0.0.1:1"], "nodes": [address], "all_replaced": true,
+    });
+    site.home.ok(&format!("cd config/unibus/profiles && name=$(ls *.json) && echo '{learnt}' > ${{name%.json}}.nodes"));
+    site.restore("--ca lost/ca");
+
+    site.home.ok("unibusctl trust open --yes");
+
+    assert!(!site.home.ok("unibusctl room member list cards").contains("bob"));
+}
+
+#[test]
 fn a_rehearsal_never_replaces_the_bundle_of_the_live_cluster() {
     let site = Site::install();
     let home = &site.home;
@@ -217,6 +236,7 @@ fn a_rehearsal_never_replaces_the_bundle_of_the_live_cluster() {
         (format!("{RESTORE} --out again"), "a restore without --ca has other certificate authorities"),
         (format!("{RESTORE} --out again --ca drill/ca"), "the restored plan in drill/ca has other"),
         (format!("{RESTORE} --out again --ca plan/ca"), "a cluster that is running"),
+        (format!("XDG_CONFIG_HOME=$PWD/none {RESTORE} --out again --ca plan/ca"), "no admin's profile"),
         (format!("{INSTALL} --out drill --yes"), "the restored plan in drill has other"),
         ("unibus-node plan --out drill --bundle nodes.bundle --cluster-is-down".into(), "the restored plan in drill"),
     ] {

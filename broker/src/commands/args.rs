@@ -388,8 +388,8 @@ pub struct Restore {
     #[arg(long)]
     pub dry_run: bool,
     /// With --hosts: also write the node bundle of the restored cluster to this file. An existing bundle is replaced
-    /// only with --ca, and only while its cluster is down. With --fill: read that bundle from this file. The environment
-    /// variable applies only to --fill
+    /// only with --ca, and only if your profile no longer reaches its cluster. With --fill: read that bundle from this
+    /// file. The environment variable applies only to --fill
     #[arg(long, value_name = "FILE", env = "UNIBUS_NODE_BUNDLE", hide_env_values = true, help_heading = "Bundle")]
     pub bundle: Option<PathBuf>,
     /// Run the second step of a restore with a bundle, on each node's host: unpack the node's restored data into its

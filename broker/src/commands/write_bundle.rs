@@ -77,7 +77,15 @@ pub(super) fn describe_uncompared_plan(path: &Path, out: &Path) -> String {
 
 /// Checks that the cluster of `lost_plan` does not answer, because its nodes still need the bundle at `path` if it does.
 fn check_cluster_not_running(path: &Path, lost_plan: &Path) -> Result<(), String> {
-    if Ctl::for_plan(lost_plan).and_then(|ctl| ctl.view()).is_err() {
+    let ctl = Ctl::for_plan(lost_plan).map_err(|_| {
+        format!(
+            "--bundle {}: found the bundle of a cluster that may still be running, and no admin's profile with which \
+             unibusctl could ask it; nothing was changed. For a rehearsal, name another file. If that cluster is lost \
+             for good, move this file away",
+            path.display()
+        )
+    })?;
+    if ctl.view().is_err() {
         return Ok(());
     }
     Err(format!(
