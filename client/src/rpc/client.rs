@@ -102,7 +102,8 @@ impl Client {
         let identity = identity.with_root(root).with_ended_keys(&self.known_ends());
         let client = Self::on(self.core.platform.clone(), self.core.config.clone(), identity);
         // The configured nodes may all have been retired.
-        client.add_nodes(&self.node_addresses());
+        let members = self.core.nodes().members().to_vec();
+        client.core.nodes().add(&members);
         self.pass_access_to(&client);
         *client.core.journal.lock() = self.core.journal.lock().clone();
         client
