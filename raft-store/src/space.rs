@@ -9,7 +9,7 @@
 //! snapshots that free files.
 //!
 //! The monitor also tells whether the node is nearly out of file descriptors, because failing to open a file is fatal.
-//! That says nothing about the disk, and does not change the [`SpaceLevel`].
+//! A lack of descriptors says nothing about the disk, and does not change the [`SpaceLevel`].
 
 use std::io;
 use std::path::PathBuf;
