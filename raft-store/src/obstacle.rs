@@ -1,4 +1,4 @@
-//! Classifies the reasons why a node cannot open a stream to a peer. No other module parses the text of such errors.
+//! Classifies the reasons why a node cannot open a stream to a peer, or is not ready. No other module parses such texts.
 //!
 //! On the wire, a refusal is a stable lower-case word, then ": " and an explanation. Nodes of all versions write and
 //! read these words, so they never change. The network reports its failures only as text, part of which comes from the
@@ -19,6 +19,8 @@ pub const UNKNOWN_PURPOSE: &str = "purpose: ";
 pub const CONFLICT: &str = "conflict: ";
 /// Stable prefix of the error text of a node that was started from an older copy of its data directory.
 pub const OLDER_COPY: &str = "older copy: ";
+/// Stable prefix of the reason for being unready that a node gives if it lacks disk space or file descriptors.
+pub const STORAGE_SHORTAGE: &str = "takes no new messages: ";
 /// The phrase in a network error which means that a peer's host name could not be resolved.
 pub const LOOK_UP_FAILED: &str = "its name cannot be looked up";
 
@@ -59,6 +61,12 @@ impl Refusal {
             None => Self::Other,
         }
     }
+}
+
+/// Returns true if `why`, a reason for being unready, is a lack of disk space or file descriptors. A node without
+/// other reasons still votes and follows its leaders, so the quorum may depend on it.
+pub fn is_storage_shortage(why: &str) -> bool {
+    why.starts_with(STORAGE_SHORTAGE)
 }
 
 /// The category of a failure to reach a peer ([`Obstacle`]).

@@ -186,9 +186,8 @@ fn only_the_decoders_read_the_texts_of_errors() {
         // These only reword a message: they avoid naming a step twice, and replace a remedy.
         ".message.starts_with(step.as_ref())",
         "abandoned.zip(failure.message.rsplit_once(",
-        // `unibus-node` reads these reports from its own program, whose `/readyz` answers only in text.
+        // `unibus-node dev` reads this report from its own program.
         "why.contains(STARTING_REASON)",
-        "why.starts_with(STORAGE_SHORTAGE_PREFIX)",
     ];
     let mut readings = Vec::new();
     for method in

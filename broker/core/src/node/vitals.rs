@@ -17,6 +17,7 @@ use unibus_proto::id::{GroupId, NodeId};
 use unibus_proto::v1::{FollowerStatus, NodeState, NodeStatus, ReplicaStatus};
 use unibus_raft_store::env::{Disk, Env, Instant, InstantOf, now, pause, spawn};
 use unibus_raft_store::error::Barred;
+use unibus_raft_store::obstacle::STORAGE_SHORTAGE;
 use unibus_raft_store::space::OPEN_FILES_WARNING;
 use unibus_raft_store::{Group, Store};
 
@@ -24,7 +25,7 @@ use super::disk_trend::DiskTrend;
 use super::formation::Formation;
 use super::replica_health::{Doubt, Fault, LAG_MAX, ReplicaHealth, Seen};
 use crate::cluster::members::Members;
-use crate::service::{Failure, STORAGE_SHORTAGE_PREFIX, Service, Vitals};
+use crate::service::{Failure, Service, Vitals};
 use crate::shard::{Shards, name_groups};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -224,7 +225,7 @@ impl<E: Env> NodeVitals<E> {
         let space = self.store.space();
         let descriptors = space.lacks_descriptors().then(|| OPEN_FILES_WARNING.to_owned());
         let shortages = space.refuses_writes().into_iter().chain(descriptors);
-        shortages.map(|why| format!("{STORAGE_SHORTAGE_PREFIX}{why}")).collect()
+        shortages.map(|why| format!("{STORAGE_SHORTAGE}{why}")).collect()
     }
 
     /// Returns a message that names the groups with too many recent elections; `None` if there are no such groups.

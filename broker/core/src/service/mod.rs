@@ -44,7 +44,7 @@ use cluster::bundle::LoadedBundle;
 use figures::ScrapeState;
 pub use opening::Authorized;
 use opening::journals::Journals;
-pub use parts::{NoVitals, STORAGE_SHORTAGE_PREFIX, ServiceParts, Vitals, is_storage_shortage};
+pub use parts::{NoVitals, ServiceParts, Vitals};
 use people::access::BriefPages;
 pub use people::auth::Caller;
 use people::auth::TokenCache;

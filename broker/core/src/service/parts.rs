@@ -7,6 +7,7 @@ use unibus_proto::id::GroupId;
 use unibus_proto::log::PlannedNode;
 use unibus_proto::v1::ReplicaStatus;
 use unibus_raft_store::env::Env;
+use unibus_raft_store::obstacle::is_storage_shortage;
 use unibus_raft_store::{Identity, Store};
 
 use crate::cluster::members::Members;
@@ -40,15 +41,6 @@ impl<E: Env> ServiceParts<E> {
         let keeps_up = not_ready.iter().all(|why| is_storage_shortage(why));
         Urgent { space: self.store.space().level(), is_ready: not_ready.is_empty(), keeps_up }
     }
-}
-
-/// The beginning of the reason for being unready that a node gives if it lacks disk space or file descriptors.
-pub const STORAGE_SHORTAGE_PREFIX: &str = "takes no new messages: ";
-
-/// Returns true if `why`, a reason for being unready, is a lack of disk space or file descriptors. A node without
-/// other reasons still votes and follows its leaders, so the quorum may depend on it.
-pub fn is_storage_shortage(why: &str) -> bool {
-    why.starts_with(STORAGE_SHORTAGE_PREFIX)
 }
 
 /// Measurements that the service reports but does not take itself.

@@ -5,12 +5,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use unibus_raft_store::obstacle::is_storage_shortage;
+
 use super::readiness::has_storage_shortage;
 use super::{Editions, data_dir, edition_of, first_admin, pack};
 use crate::commands::bundled::{INSTALLED_BUNDLE, INSTALLED_CONFIG};
 use crate::commands::ctl::NodeStatus;
 use crate::commands::ssh::{Input, run_as_root};
-use crate::service::is_storage_shortage;
 use crate::setup::bundle::Bundle;
 use crate::setup::plan::{self, Host, HostList, Ledger, PackOptions};
 

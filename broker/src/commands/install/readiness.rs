@@ -1,11 +1,12 @@
 //! The conditions for which `install` waits. They are only what its next step needs: other problems that `unibusctl
 //! status` lists, such as a disk that is filling up or a wrong clock, do not pass by waiting.
 
+use unibus_raft_store::obstacle::is_storage_shortage;
+
 use super::Editions;
 use super::hosts::Hosts;
 use super::wait::wait;
 use crate::commands::ctl::{ClusterView, Ctl, NodeStatus};
-use crate::service::is_storage_shortage;
 
 /// Waits until each node in `editions` runs from that edition, and is ready or has only a storage shortage.
 pub(super) fn wait_until_running(ctl: &Ctl, hosts: &Hosts, editions: &Editions) -> Result<ClusterView, String> {
