@@ -244,6 +244,12 @@ fn a_rehearsal_never_replaces_the_bundle_of_the_live_cluster() {
         assert!(said.contains(reason) && said.contains("name another file"), "{command}: {said}");
         home.ok("cmp nodes.bundle live && test ! -e again");
     }
+
+    let bob = site.add_person("bob");
+    home.ok("unibusctl user revoke bob --yes");
+    let said = bob.fails(&format!("cd {} && {RESTORE} --out again --ca plan/ca", home.path().display()), &[1]);
+    assert!(said.contains("a cluster that is running"), "{said}");
+    home.ok("cmp nodes.bundle live");
 }
 
 #[test]

@@ -85,7 +85,8 @@ fn check_cluster_not_running(path: &Path, lost_plan: &Path) -> Result<(), String
             path.display()
         )
     })?;
-    if ctl.view().is_err() {
+    // A cluster that refuses the profile is running too.
+    if ctl.view().is_err() && ctl.find_refusal().is_none() {
         return Ok(());
     }
     Err(format!(
