@@ -177,7 +177,7 @@ impl SimDisk {
     pub fn files_with(&self, bytes: &[u8]) -> Vec<String> {
         let files = &self.shared.lock().files;
         let finder = aho_corasick::AhoCorasick::new([bytes]).expect("one short pattern");
-        let has = |inode| files.read(inode, 0, files.len(inode) as usize).is_ok_and(|all| finder.is_match(&all));
+        let has = |inode| finder.is_match(files.written(inode));
         files.all().into_iter().filter(|(_, inode)| has(*inode)).map(|(path, _)| path.display().to_string()).collect()
     }
 

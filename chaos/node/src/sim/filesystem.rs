@@ -28,10 +28,18 @@ enum Change {
     Length(usize),
 }
 
+/// The bytes of a file. Space that is only allocated takes no memory.
+#[derive(Clone, Debug, Default)]
+struct Content {
+    /// The bytes up to the end of the furthest write. Zeros follow them.
+    written: Vec<u8>,
+    length: usize,
+}
+
 #[derive(Clone, Debug, Default)]
 struct File {
-    visible: Vec<u8>,
-    durable: Vec<u8>,
+    visible: Content,
+    durable: Content,
     pending: Vec<Change>,
     /// Number of durable changes. `changes_synced + pending.len()` were made in all.
     changes_synced: u64,
@@ -72,24 +80,32 @@ fn resize(buffer: &mut Vec<u8>, length: usize) {
     }
 }
 
-fn put(buffer: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
-    let end = offset + bytes.len();
-    if buffer.len() < end {
-        resize(buffer, end);
+impl Content {
+    fn set_len(&mut self, length: usize) {
+        self.written.truncate(length);
+        self.length = length;
     }
-    buffer[offset..end].copy_from_slice(bytes);
+
+    fn put(&mut self, offset: usize, bytes: &[u8]) {
+        let end = offset + bytes.len();
+        if self.written.len() < end {
+            resize(&mut self.written, end);
+        }
+        self.written[offset..end].copy_from_slice(bytes);
+        self.length = self.length.max(end);
+    }
 }
 
 impl Change {
-    fn apply(&self, buffer: &mut Vec<u8>) {
+    fn apply(&self, buffer: &mut Content) {
         match self {
-            Self::Data { offset, bytes } => put(buffer, *offset, bytes),
-            Self::Length(length) => resize(buffer, *length),
+            Self::Data { offset, bytes } => buffer.put(*offset, bytes),
+            Self::Length(length) => buffer.set_len(*length),
         }
     }
 
     /// Applies a part of this change, as a power cut may leave it.
-    fn apply_torn(&self, buffer: &mut Vec<u8>, random: &mut Random) {
+    fn apply_torn(&self, buffer: &mut Content, random: &mut Random) {
         let Self::Data { offset, bytes } = self else { return };
         let cut = if random.chance(500_000) {
             // Whole sectors.
@@ -98,15 +114,15 @@ impl Change {
         } else {
             random.below(bytes.len() as u64 + 1) as usize
         };
-        put(buffer, *offset, &bytes[..cut.min(bytes.len())]);
-        if random.chance(250_000) && buffer.len() < offset + bytes.len() {
+        buffer.put(*offset, &bytes[..cut.min(bytes.len())]);
+        if random.chance(250_000) && buffer.length < offset + bytes.len() {
             // The size reached the disk, the bytes did not.
-            buffer.resize(offset + bytes.len(), 0);
+            buffer.set_len(offset + bytes.len());
         }
     }
 
     /// Applies a random subset of the sectors of this change.
-    fn apply_subset(&self, buffer: &mut Vec<u8>, random: &mut Random) {
+    fn apply_subset(&self, buffer: &mut Content, random: &mut Random) {
         let Self::Data { offset, bytes } = self else {
             return if random.chance(500_000) {
                 self.apply(buffer)
@@ -116,7 +132,7 @@ impl Change {
         while at < bytes.len() {
             let end = (at + SECTOR_BYTES - (offset + at) % SECTOR_BYTES).min(bytes.len());
             if random.chance(500_000) {
-                put(buffer, offset + at, &bytes[at..end]);
+                buffer.put(offset + at, &bytes[at..end]);
             }
             at = end;
         }
@@ -325,7 +341,7 @@ impl Filesystem {
     /// Total size of all files.
     pub fn used(&self) -> u64 {
         let files = self.visible.files.values().filter_map(|inode| self.files.get(inode));
-        files.map(|file| file.visible.len() as u64).sum()
+        files.map(|file| file.visible.length as u64).sum()
     }
 
     /// Loses the first `changes` changes of a file, whose sync failed. They are never durable, and a later sync does
@@ -349,20 +365,27 @@ impl Filesystem {
 
     /// A file's length.
     pub fn len(&self, inode: Inode) -> u64 {
-        self.file(inode).visible.len() as u64
+        self.file(inode).visible.length as u64
+    }
+
+    /// The bytes of a file up to the end of the furthest write. The rest of the file is zeros.
+    pub fn written(&self, inode: Inode) -> &[u8] {
+        &self.file(inode).visible.written
     }
 
     /// Reads exactly `length` bytes.
     pub fn read(&self, inode: Inode, offset: u64, length: usize) -> io::Result<Bytes> {
         let visible = &self.file(inode).visible;
         let start = offset as usize;
-        let range = visible.get(start..start.saturating_add(length)).ok_or_else(|| {
-            io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                format!("{length} bytes from {offset} wanted, the file has {}", visible.len()),
-            )
-        })?;
-        Ok(Bytes::copy_from_slice(range))
+        if start.saturating_add(length) > visible.length {
+            let why = format!("{length} bytes from {offset} wanted, the file has {}", visible.length);
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
+        }
+
+        let written = visible.written.get(start..).unwrap_or_default();
+        let mut bytes = written[..length.min(written.len())].to_vec();
+        resize(&mut bytes, length);
+        Ok(bytes.into())
     }
 
     /// Number of changes that were made to a file. A sync that begins now covers them.
@@ -390,14 +413,14 @@ impl Filesystem {
     pub fn rot(&mut self, path: &Path, inode: Inode, random: &mut Random) -> Option<String> {
         let file = self.file_mut(inode);
         let is_log = path.extension().is_some_and(|ending| ending == "wal");
-        let written = file.durable.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        let written = file.durable.written.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let end = if is_log { written.saturating_sub(LOG_TAIL_BYTES) } else { written };
         let (byte, bit) = (random.below(end.max(1) as u64) as usize, random.below(8));
         if end == 0 {
             return None;
         }
         // The cache changes as well, as if the file were read anew.
-        for bytes in [&mut file.durable, &mut file.visible] {
+        for bytes in [&mut file.durable.written, &mut file.visible.written] {
             *bytes.get_mut(byte)? ^= 1 << bit;
         }
         Some(format!("{} at {byte}", path.display()))

@@ -13,6 +13,19 @@ fn durable_file(fs: &mut Filesystem, bytes: &'static [u8]) -> Inode {
 }
 
 #[test]
+fn allocated_space_reads_as_zeros_and_takes_no_memory() {
+    let mut fs = Filesystem::new(Path::new("/d"));
+    let inode = durable_file(&mut fs, b"kept");
+    fs.set_len(inode, 2);
+    fs.set_len(inode, 1 << 30);
+
+    assert_eq!((fs.used(), fs.written(inode).len()), (1 << 30, 2));
+    assert_eq!(fs.read(inode, 1, 3).unwrap(), "e\0\0");
+    assert_eq!(fs.read(inode, (1 << 30) - 1, 1).unwrap(), "\0");
+    assert!(fs.read(inode, 1 << 30, 1).is_err());
+}
+
+#[test]
 fn synced_bytes_and_names_survive_every_crash() {
     for seed in 0..200 {
         let mut fs = Filesystem::new(Path::new("/d"));
