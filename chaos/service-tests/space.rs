@@ -1,6 +1,6 @@
 //! Full disks: bodies and values are refused in time as soon as one voter is low, and everything else goes on.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use unibus_proto::log::{Proposal, PublishBatch, StateWrite};
 use unibus_proto::v1::*;
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::{Instant, now, sleep};
-use unibus_raft_store::space::{SpaceLevel, SpaceMarks};
+use unibus_raft_store::space::{BALLAST_FILE, SpaceLevel, SpaceMarks};
 use unibus_sim_node::sim::env::SimEnv;
 
-use crate::cluster::{Cluster, RETRY_PAUSE, User, earliest, eventually, shard_of, unique};
+use crate::cluster::{Cluster, RETRY_PAUSE, User, by_subject, earliest, eventually, shard_of, unique};
 use crate::simulation::simulate;
 
 /// Below the low mark, above the reserve.
@@ -427,6 +427,45 @@ fn a_room_is_bounded_although_another_program_has_taken_the_last_byte_of_every_d
             let there = alice.at(cluster.service(node)).await;
             assert_eq!(there.get(&room).await.unwrap().policy.unwrap().retention, Some(retention));
         }
+    });
+}
+
+#[test]
+fn a_purge_frees_its_space_although_another_program_has_taken_the_last_byte_of_every_disk() {
+    simulate(async {
+        let cluster = Cluster::start_with(3, |store| {
+            small_files(store);
+            // A checkpoint then needs its usual margin, which is more than the small log can free.
+            store.checkpoint_log_bytes = StoreConfig::default().checkpoint_log_bytes;
+        })
+        .await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("ops.big").await;
+        for number in (1..512).step_by(16) {
+            publish_large(&alice, &room, number, 16).await.expect("stored");
+        }
+        let segment_bytes = || cluster.segment_files(shard_of(&room)).iter().map(|(_, length)| length).sum::<u64>();
+        let is_ballast = |(path, _): &(PathBuf, u64)| path.ends_with(BALLAST_FILE);
+        let ballasts = || cluster.hosts.disks().filter(|disk| disk.file_sizes().iter().any(is_ballast)).count();
+
+        // The other program also takes what the nodes free of their logs.
+        for _ in 0..3 {
+            cluster.hosts.disks().for_each(|disk| disk.fill(Some(NONE)));
+            sleep::<SimEnv>(Duration::from_secs(10)).await;
+        }
+        assert!(segment_bytes() > 21 << 20, "each node has about 8 MiB");
+        assert_eq!(ballasts(), 3, "nothing is deleted yet");
+
+        let before = Some(purge_room_request::Before::Sequence(512));
+        let purge = PurgeRoomRequest { room: Some(by_subject("ops.big")), before };
+        alice.service.purge_room(&alice.caller, purge).await.expect("the log has space");
+
+        eventually("no node keeps the purged messages", || segment_bytes() < 3 << 20).await;
+        until_stored(&cluster, &alice, &room, 513).await;
+
+        cluster.hosts.disks().for_each(|disk| disk.fill(None));
+        sleep::<SimEnv>(Duration::from_secs(30)).await;
+        eventually("the nodes are prepared for the next full disk", || ballasts() == 3).await;
     });
 }
 

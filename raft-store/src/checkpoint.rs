@@ -64,6 +64,11 @@ const DISK_BYTES_PER_ROW_BYTE: u64 = 3;
 /// advance ([`Tree::reserve`]), so the margin need not exceed the size of the log between two checkpoints.
 const FREE_MARGIN_BYTES: std::ops::RangeInclusive<u64> = (1 << 20)..=(16 << 20);
 
+/// Returns how much disk space a checkpoint must leave free, if the log grows by `log_bytes` between two checkpoints.
+pub(crate) fn free_margin_bytes(log_bytes: u64) -> u64 {
+    log_bytes.clamp(*FREE_MARGIN_BYTES.start(), *FREE_MARGIN_BYTES.end())
+}
+
 /// The settings of a group's tree, the on-disk map that stores its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TreeConfig {
@@ -150,7 +155,7 @@ impl<E: Env> Checkpoints<E> {
     /// is the size of the log between two checkpoints. With a larger margin, a small disk might never get the
     /// checkpoint that lets it delete files.
     pub fn leaving_free(mut self, log_bytes: u64) -> Self {
-        self.tree_directory.free_bytes = log_bytes.clamp(*FREE_MARGIN_BYTES.start(), *FREE_MARGIN_BYTES.end());
+        self.tree_directory.free_bytes = free_margin_bytes(log_bytes);
         self
     }
 

@@ -9,6 +9,7 @@ use unibus_proto::id::{GroupId, NodeId};
 
 use crate::identity::IdentityError;
 use crate::obstacle::{CONFLICT, OLDER_COPY};
+use crate::space::is_full;
 use crate::wal::WalError;
 
 /// The remedy that error messages give for a damaged file which this node cannot rebuild alone.
@@ -59,6 +60,13 @@ pub enum StoreError {
         /// A description of the failure.
         why: String,
     },
+}
+
+impl StoreError {
+    /// Returns whether the cause is a full disk or an exceeded quota.
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if is_full(source))
+    }
 }
 
 /// The reason why a node must stay out of the cluster although its data directory is intact.

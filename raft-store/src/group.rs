@@ -24,7 +24,7 @@ use crate::network::{Followers, GroupPeers};
 use crate::replica::{AppliedEntry, LogSynced, Replica};
 use crate::segment::SegmentEntry;
 use crate::snapshot::SnapshotData;
-use crate::space::Space;
+use crate::space::{Ballast, Space};
 use crate::state::StateMachine;
 use crate::tables::StateHash;
 use crate::types::{Member, Proposal, Raft, StoredMembership, TypeConfig, Vote};
@@ -136,6 +136,7 @@ pub(crate) struct GroupInner<E: Env> {
     /// Ensures that only one group builds a snapshot at a time.
     pub snapshot_build_lock: Arc<Semaphore>,
     pub space: Arc<Space<E>>,
+    pub ballast: Arc<Ballast<E>>,
     pub waits: Waits,
     pub followers: Arc<Followers<E>>,
     pub peers: Arc<GroupPeers<E>>,

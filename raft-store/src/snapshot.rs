@@ -22,7 +22,6 @@ use crate::env::{Disk, Env, create_dir_durable, write_whole};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::FileSum;
 use crate::segment::{FileOwner, Horizon, SegmentEntry, Segments, segment_path, segments_dir};
-use crate::space::is_full;
 use crate::tables::StateHash;
 use crate::types::SnapshotMeta;
 use crate::watched::{WatchReceiverOf, Watched};
@@ -230,7 +229,7 @@ impl<E: Env> Snapshots<E> {
             Err(error) => {
                 // The files that were written may take the space that is missing.
                 files::remove_unlisted_snapshot_files(&self.env, &self.dir, &self.snapshots_in_use()).await.ok();
-                if matches!(&error, StoreError::Io { source, .. } if is_full(source)) {
+                if error.is_disk_full() {
                     self.delete_older_to_free_space().await;
                 }
                 Err(error)

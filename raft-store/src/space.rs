@@ -24,6 +24,13 @@ use crate::env::{Disk, Env, Instant, InstantOf, WatchReceiver, now, pause};
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
+mod ballast;
+
+pub(crate) use ballast::Ballast;
+
+/// Name of the file in the data directory that holds disk space for the deletion of data.
+pub const BALLAST_FILE: &str = "ballast";
+
 /// Interval between measurements of the free disk space.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between measurements of the free disk space while there is plenty: more than [`AMPLE_SPACE_BYTES`] beyond

@@ -22,7 +22,7 @@ use crate::network::{self, Network, StreamKind, Transport};
 use crate::repair::Repair;
 use crate::replica::{CheckpointLock, LogSynced, Replica, RewriteLimiter, TreeRenewer, log_sync_waiter};
 use crate::segment::FileOwner;
-use crate::space::Space;
+use crate::space::{Ballast, Space};
 use crate::state::StateMachine;
 use crate::types::Raft;
 use crate::waits::Waits;
@@ -88,6 +88,8 @@ impl<E: Env> Store<E> {
         let stop = Arc::new(Watched::<E, bool>::new(false));
         let checkpoint = CheckpointLock::default();
         let space = Arc::new(Space::measure(env.clone(), config.dir.clone(), config.space).await);
+        let ballast = Arc::new(Ballast::new(space.clone(), config.checkpoint_log_bytes));
+        Box::pin(ballast.allocate_if_due()).await;
         spawn::<E>(space.clone().watch(wal.clone(), stop.subscribe()));
         let waits = Waits::default();
         let transport = Arc::new(Transport::new(env.clone(), identity, config.raft, config.snapshot_bytes_per_second));
@@ -103,6 +105,7 @@ impl<E: Env> Store<E> {
             checkpoint,
             rewrite_limiter,
             space,
+            ballast,
             waits,
             transport,
             repair,
@@ -132,7 +135,8 @@ impl<E: Env> Store<E> {
         let renewed = groups.values().cloned().collect();
         spawn::<E>(scrub::snapshot_on_peer_request(renewed, opening.repair.clone(), stop.subscribe()));
         let trimmed = groups.values().cloned().collect();
-        spawn::<E>(trim::run_space_reclaimer(wal.clone(), trimmed, log_bytes, file_bytes, stop.subscribe()));
+        let ballast = opening.ballast.clone();
+        spawn::<E>(trim::run_space_reclaimer(wal.clone(), trimmed, ballast, log_bytes, file_bytes, stop.subscribe()));
         let renewer = Arc::new(TreeRenewer::new(opening.space.clone()));
         for group in groups.values() {
             spawn::<E>(renewer.clone().run_renewals(group.0.replica.clone(), stop.subscribe()));
@@ -329,6 +333,7 @@ struct GroupOpener<E: Env> {
     checkpoint: CheckpointLock,
     rewrite_limiter: Arc<RewriteLimiter<E>>,
     space: Arc<Space<E>>,
+    ballast: Arc<Ballast<E>>,
     waits: Waits,
     transport: Arc<Transport<E>>,
     repair: Arc<Repair<E>>,
@@ -400,6 +405,7 @@ impl<E: Env> GroupOpener<E> {
             log,
             snapshot_build_lock: self.snapshot_build_lock.clone(),
             space: self.space.clone(),
+            ballast: self.ballast.clone(),
             waits: self.waits.clone(),
             followers,
             peers,
@@ -420,8 +426,9 @@ impl<E: Env> GroupOpener<E> {
         let rewriter = replica.clone();
         let rewrite_limiter = self.rewrite_limiter.clone();
         let repair = self.repair.clone();
+        let ballast = self.ballast.clone();
         let stop = self.stop.subscribe();
-        spawn::<E>(async move { rewriter.run_segment_rewrites(rewrite_limiter, repair, stop).await });
+        spawn::<E>(async move { rewriter.run_segment_rewrites(rewrite_limiter, repair, ballast, stop).await });
         let (watched, faults) = (replica.clone(), self.faults.clone());
         let mut stop = self.stop.subscribe();
         spawn::<E>(async move {
@@ -582,6 +589,11 @@ async fn run_snapshot_builder<E: Env>(group: Group<E>, mut stop: WatchReceiverOf
             },
         }
         while let Err(error) = group.snapshot().await {
+            let frees_deleted_data = group.0.replica.reclaimable_bytes() > 0;
+            if error.is_disk_full() && frees_deleted_data && group.0.ballast.release().await {
+                // Another program may take the space, so the next attempt does not wait.
+                continue;
+            }
             tracing::warn!(group = %group.id(), %error, "could not build a snapshot; it will be tried again");
             tokio::select! {
                 biased;

@@ -18,6 +18,7 @@ use crate::codec::{decode_vote, encode_vote, required};
 use crate::env::{
     Duplex, Env, FrameRx, FrameTx, Instant, InstantOf, Net, NetError, Received, WatchReceiver, now, sleep, timeout,
 };
+use crate::error::StoreError;
 use crate::file_hash::FileSum;
 use crate::group::GroupInner;
 use crate::replica::Replica;
@@ -83,17 +84,33 @@ async fn install_received_snapshot<E: Env>(
 }
 
 async fn stage_and_receive_snapshot<E: Env>(
-    GroupInner { replica, space, .. }: &GroupInner<E>,
+    GroupInner { replica, space, ballast, .. }: &GroupInner<E>,
     sender: &mut SenderStream<E>,
     manifest: Bytes,
 ) -> Result<SnapshotData, String> {
     let staging = Box::pin(sender.with_keep_alive(replica.snapshots.stage(manifest, &replica.segments))).await;
-    let staging = staging.map_err(error_text)?.map_err(error_text)?;
+    let staging = staging.map_err(error_text)?;
+    if staging.as_ref().is_err_and(StoreError::is_disk_full) {
+        // Not even the manifest fits, and a purge can reach this node only in a snapshot.
+        ballast.release().await;
+    }
+    let staging = staging.map_err(error_text)?;
+
     let (missing, tree) = (staging.missing_bytes().await.map_err(error_text)?, estimate_tree_bytes(staging.data()));
     let snapshot_bytes = missing.saturating_add(tree);
-    let reserve = reserve_during_snapshot(space, snapshot_bytes, superseded_bytes(replica, staging.data()));
+    let superseded = superseded_bytes(replica, staging.data());
+    let reserve = reserve_during_snapshot(space, snapshot_bytes, superseded);
     let needed = snapshot_bytes.saturating_add(reserve);
-    space.require_free_bytes("a snapshot and its tables, in addition to the reserve", needed).await?;
+    if let Err(refusal) =
+        space.require_free_bytes("a snapshot and its tables, in addition to the reserve", needed).await
+    {
+        if superseded > 0 {
+            // The leader offers the snapshot again.
+            ballast.release().await;
+        }
+        return Err(refusal);
+    }
+
     let data = Box::pin(receive_missing_files(replica, &staging, sender, (space, reserve))).await?;
     // The rows become a tree before the snapshot counts, and Raft ends if that fails. So the space for it
     // must be there before Raft hears of the snapshot.

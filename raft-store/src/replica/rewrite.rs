@@ -14,6 +14,7 @@ use crate::error::{StoreError, io_at};
 use crate::pace::RateLimiter;
 use crate::repair::Repair;
 use crate::segment::{CopyError, SegmentEntry};
+use crate::space::{Ballast, is_full};
 use crate::types::{Entry, Payload};
 use crate::watched::WatchReceiverOf;
 
@@ -81,6 +82,7 @@ impl<E: Env> Replica<E> {
         &self,
         rewrite_limiter: Arc<RewriteLimiter<E>>,
         repair: Arc<Repair<E>>,
+        ballast: Arc<Ballast<E>>,
         mut stop: WatchReceiverOf<E, bool>,
     ) {
         let work = async {
@@ -89,7 +91,7 @@ impl<E: Env> Replica<E> {
             // `wait_until` and not `changed`, since the replay of the log may have begun already.
             while let Ok(count) = planned.wait_until(|count| *count > seen).await {
                 seen = count;
-                while !Box::pin(self.write_pending_rewrites(&rewrite_limiter, &repair)).await {
+                while !Box::pin(self.write_pending_rewrites(&rewrite_limiter, &repair, &ballast)).await {
                     sleep::<E>(REWRITE_RETRY_DELAY).await;
                 }
             }
@@ -102,7 +104,12 @@ impl<E: Env> Replica<E> {
     }
 
     /// Tries once to write the file of each pending rewrite. Returns true if all were written.
-    async fn write_pending_rewrites(&self, rewrite_limiter: &RewriteLimiter<E>, repair: &Repair<E>) -> bool {
+    async fn write_pending_rewrites(
+        &self,
+        rewrite_limiter: &RewriteLimiter<E>,
+        repair: &Repair<E>,
+        ballast: &Ballast<E>,
+    ) -> bool {
         let was_stuck = self.is_rewrite_stuck.load(Ordering::Relaxed);
         let mut is_stuck = false;
         for pending in self.segments.pending() {
@@ -111,6 +118,10 @@ impl<E: Env> Replica<E> {
                 self.segments.write_rewrite(&pending, &rewrite_limiter.rate_limiter).await
             };
             let Err(error) = written else { continue };
+            if matches!(&error, CopyError::Write(source) if is_full(source)) {
+                // No snapshot can free any file until this one is written.
+                ballast.release().await;
+            }
             if was_stuck
                 && !matches!(error, CopyError::Write(_))
                 && self.fetch_rewritten_file(&pending.rewrite, repair).await

@@ -7,6 +7,7 @@
 //! amount of log. Without publishes, as in an idle group or on a full disk, the files would stay for ever.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -16,7 +17,7 @@ use unibus_proto::log::{CommandBatch, Proposal, proposal::Command};
 use crate::env::{Env, Instant, InstantOf, WatchReceiver, now, pause, timeout};
 use crate::group::Group;
 use crate::replica::snapshot_interval;
-use crate::space::SpaceLevel;
+use crate::space::{Ballast, SpaceLevel};
 use crate::wal::Wal;
 use crate::watched::WatchReceiverOf;
 
@@ -49,11 +50,13 @@ const DISK_FULL_SNAPSHOT_ROUNDS: u32 = 3;
 /// Minimum interval between two requests for snapshots of all groups on a full disk.
 const DISK_FULL_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Requests snapshots that free old log files and dropped segments, until the store stops. `log_bytes` is the growth of
-/// the shared log between two rounds of snapshots, and `file_bytes` is the size of one log file.
+/// Requests snapshots that free old log files and dropped segments, and replaces a released ballast, until the store
+/// stops. `log_bytes` is the growth of the shared log between two rounds of snapshots, and `file_bytes` is the size of
+/// one log file.
 pub(super) async fn run_space_reclaimer<E: Env>(
     wal: Wal<E>,
     groups: Vec<Group<E>>,
+    ballast: Arc<Ballast<E>>,
     log_bytes: u64,
     file_bytes: u64,
     mut stop: WatchReceiverOf<E, bool>,
@@ -66,6 +69,7 @@ pub(super) async fn run_space_reclaimer<E: Env>(
             _ = stop.changed() => return,
             () = pause::<E>(POLL_INTERVAL) => {}
         }
+        ballast.allocate_if_due().await;
         let is_full = groups.first().is_some_and(|group| group.space().level() >= SpaceLevel::Low);
         log.trim_if_due(&groups, is_full).await;
         if is_full || look.is_multiple_of(POLLS_PER_RECLAIM_CHECK) {

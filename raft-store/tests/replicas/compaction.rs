@@ -19,6 +19,7 @@ use unibus_proto::v1::upload_change::Action;
 use unibus_proto::v1::{self, StateContent, StateKind, StateTerms, Upload, WriteStateRequest};
 use unibus_raft_store::StoreConfig;
 use unibus_raft_store::env::sleep;
+use unibus_raft_store::space::BALLAST_FILE;
 use unibus_raft_store::testing::FREE_BYTES_FILE;
 
 use crate::common::{Person, publish, room_id};
@@ -84,7 +85,8 @@ pub fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
         true => files_with(&path, text),
         false => fs::read(&path).is_ok_and(has).then_some(path).into_iter().collect(),
     };
-    paths.flat_map(search).collect()
+    // Nothing is ever written to the ballast, and searching its zeros takes seconds in a test build.
+    paths.filter(|path| !path.ends_with(BALLAST_FILE)).flat_map(search).collect()
 }
 
 pub async fn follower(lab: &Lab) -> u64 {
