@@ -29,6 +29,14 @@ impl Error {
         self.with_lost_answer().with_unknown_outcome(is_refusal)
     }
 
+    /// Converts the error of an attempt that the call's deadline has cut short into the error of the call. If a node
+    /// refused the attempt `before`, that refusal is the reason why the time ran out, so the error names it first.
+    pub(crate) fn cut_short_after(self, before: Option<Self>) -> Self {
+        let Some(refusal) = before.filter(Self::is_answer) else { return self };
+        let message = format!("{}; the time ran out during the next attempt: {}", refusal.message, self.message);
+        Self { message, ..refusal }.with_unknown_outcome(false)
+    }
+
     /// Marks the outcome as unknown, for a call that failed after its first steps may have taken effect.
     pub(crate) fn after_partial_effect(self) -> Self {
         let keeps_code = allows_unknown_outcome(self.code);

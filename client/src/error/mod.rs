@@ -117,8 +117,12 @@ impl Error {
     /// Chooses which error of two attempts to report. Returns the earlier error `before` if it is a node's answer while
     /// `self` only says `UNREACHABLE`. Otherwise returns `self`.
     pub(crate) fn or_earlier_answer(self, before: Option<Self>) -> Self {
-        let was_said = |error: &Self| !matches!(error.code, ErrorCode::Unreachable | ErrorCode::OutcomeUnknown);
-        before.filter(|before| self.code == ErrorCode::Unreachable && was_said(before)).unwrap_or(self)
+        before.filter(|before| self.code == ErrorCode::Unreachable && before.is_answer()).unwrap_or(self)
+    }
+
+    /// Returns whether the error is a node's answer, and not the lack of one.
+    fn is_answer(&self) -> bool {
+        !matches!(self.code, ErrorCode::Unreachable | ErrorCode::OutcomeUnknown)
     }
 
     /// Appends the total time of all attempts (`waited`) to the message of an `OUTCOME_UNKNOWN` error, which otherwise

@@ -180,7 +180,13 @@ fn remedy_of_code(code: ErrorCode) -> Option<Remedy> {
             "unibusctl profile show lists the addresses that were tried: are these nodes running? A profile may name \
              several",
         ),
-        ErrorCode::Draining | ErrorCode::Overloaded | ErrorCode::RateLimited => {
+        // A node that was removed answers with this code for ever.
+        ErrorCode::Draining => for_each(
+            "connect to another node; waiting helps only if this node is restarting or catching up",
+            "use another node (`unibusctl profile show` lists the addresses in use, and --node chooses one); waiting \
+             helps only if this node is restarting or catching up",
+        ),
+        ErrorCode::Overloaded | ErrorCode::RateLimited => {
             for_each("wait a moment, then retry", "wait a moment, then run the same command again")
         }
         ErrorCode::NoReplier => for_each(
@@ -246,6 +252,14 @@ mod tests {
         assert_eq!((lost.retry(), lost.happened()), (Retry::Never, Outcome::Unknown));
         assert!(lost.remedy().is_some_and(|remedy| remedy.contains("tolerate a repeat")));
         assert_eq!(Error::new(ErrorCode::NoLeader, "no lease").of_ephemeral_message().retry(), Retry::Safe);
+    }
+
+    #[test]
+    fn the_remedy_for_a_removed_node_is_another_node() {
+        let error = Error::new(ErrorCode::Draining, "n2 (node 2) was removed from the cluster");
+        for remedy in [error.remedy(), error.command_remedy()] {
+            assert!(remedy.is_some_and(|remedy| remedy.contains("another node")), "{remedy:?}");
+        }
     }
 
     #[test]

@@ -339,8 +339,12 @@ impl Core {
                 if error.is_transient() || error.refuses_credentials_of(self.identity.handle.as_str()) {
                     self.vitals.suspect_outage();
                 }
-                let error =
-                    if said.is_some() { error.or_earlier_answer(said).after_retries(now - called_at) } else { error };
+                let is_cut_short = error.code == ErrorCode::OutcomeUnknown && now >= deadline.lock().at();
+                let error = match said {
+                    None => error,
+                    Some(_) if is_cut_short => error.cut_short_after(said).after_retries(now - called_at),
+                    Some(_) => error.or_earlier_answer(said).after_retries(now - called_at),
+                };
                 return Err(match kind {
                     // A read changes nothing, whatever became of its answer.
                     CallKind::Read | CallKind::Probe => error.without_effect(),

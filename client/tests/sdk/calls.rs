@@ -10,7 +10,7 @@ use unibus_client::proto::position::Sequence;
 use unibus_client::proto::subject::Subject;
 use unibus_client::proto::v1::{DeviceEnd, DeviceList, RoomPolicy, RoomRetention, RoomRole};
 use unibus_client::{
-    Client, ClientConfig, ClientEvent, ErrorCode, Item, Received, Start, SubscribeOptions, TokioPlatform,
+    Client, ClientConfig, ClientEvent, Error, ErrorCode, Item, Received, Start, SubscribeOptions, TokioPlatform,
 };
 
 use crate::fake::{self, Cluster, FakePlatform, ROOM, alice};
@@ -234,6 +234,35 @@ async fn a_timeout_after_several_attempts_names_the_whole_wait() {
     (1..=3).for_each(|node| cluster.lock().node(node).deaf = true);
     let error = client.who_am_i().await.unwrap_err();
     assert!(error.message.ends_with("; gave up after 8.0 s of attempts"), "{error}");
+}
+
+/// Returns the error of `call` at a node that refuses its first attempt with `DISK_FULL`, and does not answer the next
+/// one before the deadline.
+async fn refused_and_then_cut_short(call: impl AsyncFnOnce(&Client) -> Error) -> Error {
+    let cluster = Cluster::new();
+    let config = ClientConfig::new(["n1:1"]).pinned(Some("n1:1".to_owned())).patience(Duration::from_secs(1));
+    let client = Client::unconnected(FakePlatform::new(cluster.clone()), config, alice());
+    client.who_am_i().await.unwrap();
+    cluster.lock().node(1).call_faults.extend([(ErrorCode::DiskFull, 0); 100]);
+
+    let mut events = client.events();
+    let fall_silent = async {
+        while !matches!(events.recv().await.unwrap(), ClientEvent::Retrying { .. }) {}
+        cluster.lock().node(1).deaf = true;
+    };
+    tokio::join!(call(&client), fall_silent).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_attempt_that_the_deadline_cuts_short_does_not_hide_a_refusal() {
+    let change = refused_and_then_cut_short(async |client| client.record_addresses(vec![]).await.unwrap_err()).await;
+    assert_eq!((change.code, change.outcome), (ErrorCode::OutcomeUnknown, Outcome::Unknown), "{change}");
+    for part in ["failed on demand", "has not answered", "(last error: DISK_FULL)"] {
+        assert!(change.message.contains(part), "{change}");
+    }
+
+    let read = refused_and_then_cut_short(async |client| client.who_am_i().await.unwrap_err()).await;
+    assert_eq!((read.code, read.outcome), (ErrorCode::DiskFull, Outcome::None), "{read}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,7 +139,7 @@ var advice = map[Code]struct {
 	DiskFull:         {Safe, "free space in the room or on the disks that the error names, then retry"},
 	NotLeader:        {Safe, checkNodes},
 	NoLeader:         {Safe, checkNodes},
-	Draining:         {Safe, wait},
+	Draining:         {Safe, "connect to another node; waiting helps only if this node is restarting or catching up"},
 	Unreachable:      {Safe, "check that the nodes are running, and that their addresses are correct"},
 	NoReplier:        {Safe, "start a service in the room, or retry once it runs"},
 	OutcomeUnknown:   {SameID, checkNodes + sameID},
@@ -267,6 +267,18 @@ func Ended(ctx context.Context) *Error {
 		return e
 	}
 	return Because(New(Cancelled, "the call was given up: %v", ctx.Err()), ctx.Err())
+}
+
+// AfterAnswer adds the answer to an earlier attempt, which may be nil, to the message of an error that would hide it:
+// the context's deadline has passed, or no node can be reached. Other errors stay as they are.
+func AfterAnswer(err error, answer *Error) error {
+	e := *Of(err)
+	isLate := e.Code == Cancelled && errors.Is(err, context.DeadlineExceeded)
+	if answer == nil || !isLate && e.Code != Unreachable {
+		return err
+	}
+	e.Message = fmt.Sprintf("%s; the last answer was: %s [%s]", e.Message, answer.Message, answer.Code)
+	return &e
 }
 
 // IsTransient reports whether the same call may succeed later or at another node.

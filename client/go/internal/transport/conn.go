@@ -243,6 +243,7 @@ func RetryUntil(ctx context.Context, end time.Time) context.Context {
 func (c *Conn) retry(ctx context.Context, patience time.Duration, attempt func() error) error {
 	deadline := RetryUntil(ctx, time.Now().Add(patience)).Value(retriesEnd{}).(time.Time)
 	var backoff Backoff
+	var answer *fault.Error
 	mayHaveHappened := false
 	for {
 		err := attempt()
@@ -252,10 +253,14 @@ func (c *Conn) retry(ctx context.Context, patience time.Duration, attempt func()
 		c.noteFailure(err)
 		mayHaveHappened = mayHaveHappened || fault.Of(err).Happened == fault.Unknown
 		if backoff.Allows(err) && time.Now().Before(deadline) {
+			if e := fault.Of(err); e.Code != fault.Unreachable && e.Code != fault.OutcomeUnknown {
+				answer = e
+			}
 			if err = backoff.Pause(ctx, err); err == nil {
 				continue
 			}
 		}
+		err = fault.AfterAnswer(err, answer)
 		switch {
 		case !mayHaveHappened:
 			return err

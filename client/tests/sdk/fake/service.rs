@@ -355,8 +355,9 @@ impl v1::device_service_server::DeviceService for Server {
 
     async fn record_addresses(
         &self,
-        _: Request<v1::RecordAddressesRequest>,
+        request: Request<v1::RecordAddressesRequest>,
     ) -> Result<Response<v1::RecordAddressesResponse>, Status> {
+        self.admit(request.metadata())?;
         Ok(Response::new(v1::RecordAddressesResponse {}))
     }
 
