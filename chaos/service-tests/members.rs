@@ -139,7 +139,8 @@ async fn replaced_under_load(seed: u64) {
     eventually("n3 learns of it", || old.not_ready().join("").contains("removed from the cluster")).await;
     let refused = cluster.service(3).publish(&alice.caller, alice.publish_request(&room, count + 1, &["x"])).await;
     assert!(refused.is_err(), "a removed node served");
-    assert!(old.not_ready().join("").contains("node 4 has replaced it"), "{:?}", old.not_ready());
+    let expected = "n3 (node 3) was removed from the cluster; n4 (node 4) has replaced it";
+    assert!(old.not_ready().join("").contains(expected), "{:?}", old.not_ready());
 }
 
 #[test]

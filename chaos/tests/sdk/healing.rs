@@ -259,7 +259,7 @@ fn an_old_disk_beside_its_spare_serves_nothing_and_says_why() {
         eventually("it names its replacement", || {
             let reason = site.cluster.not_ready(TWIN).join("; ");
             assert_ne!(reason, "", "the old disk is ready");
-            reason.contains("node 103 has replaced it")
+            reason.contains("n3 (node 103) has replaced it")
         })
         .await;
 

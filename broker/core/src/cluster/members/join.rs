@@ -85,7 +85,7 @@ impl<E: Env> Members<E> {
                 ))
             }
             Some(row) if matches!(state(row), NodeState::Removed | NodeState::Removing) => {
-                join_refusal(removal_message(peer, row))
+                join_refusal(removal_message(&registry.nodes, row))
             }
             Some(row) if directory_of(row) != DirectoryId::from_bytes(&node.directory_id).ok() => {
                 join_refusal(format!(

@@ -156,7 +156,7 @@ impl<E: Env> Members<E> {
         match row {
             None => Standing::Refused(format!("unknown: node {peer} is not a member of this cluster")),
             Some(row) if has_left(&registry.nodes, row) => {
-                Standing::Refused(format!("{REMOVED}{}", removal_message(peer, row)))
+                Standing::Refused(format!("{REMOVED}{}", removal_message(&registry.nodes, row)))
             }
             Some(row) if directory_of(row) == Some(directory) => Standing::Member,
             Some(_) => Standing::Refused(format!(
@@ -191,9 +191,15 @@ impl<E: Env> Members<E> {
     }
 }
 
-fn removal_message(node: NodeId, row: &NodeRow) -> String {
-    let by = if row.replaced_by == 0 { String::new() } else { format!("; node {} has replaced it", row.replaced_by) };
-    format!("node {node} was removed from the cluster{by}; its id is never used again")
+/// Describes the removal of the node in `row`, which is one of the registry's `rows`.
+fn removal_message(rows: &[NodeRow], row: &NodeRow) -> String {
+    let names = NodeNames::new(rows, &[]);
+    let label = |node: NodeId| format!("{} (node {node})", names.of(node));
+    let by = match row.replaced_by {
+        0 => String::new(),
+        successor => format!("; {} has replaced it", label(NodeId(successor))),
+    };
+    format!("{} was removed from the cluster{by}; its id is never used again", label(id_of(row)))
 }
 
 /// Returns the id of the node that a row of the registry of nodes describes.

@@ -72,5 +72,5 @@ fn find_removal_reason<E: Env>(members: &Members<E>, peers: &Peers<E>, state: Op
         return told;
     }
     let rows = members.registry().nodes;
-    rows.iter().find(|row| id_of(row) == own && has_left(&rows, row)).map(|row| removal_message(own, row)).or(told)
+    rows.iter().find(|row| id_of(row) == own && has_left(&rows, row)).map(|row| removal_message(&rows, row)).or(told)
 }
