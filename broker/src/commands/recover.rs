@@ -101,6 +101,7 @@ fn describe_groups(name: &str, groups: &[GroupContents]) -> String {
     for GroupContents { id, rooms, entries, last_change_ms } in groups {
         lines.push(format!("  {:<5}  {rooms:>7}  {entries:>11}  {}", id.to_string(), time(*last_change_ms)));
     }
+    lines.push("  meta counts the existing rooms; a shard also counts removed rooms that it still remembers".into());
     lines.join("\n")
 }
 
