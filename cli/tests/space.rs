@@ -126,3 +126,12 @@ fn a_check_that_may_create_no_room_is_unknown() {
     assert!(said.starts_with("UNKNOWN: ") && said.ends_with("exit 3\n"), "{said}");
     assert!(said.contains("the quota for each user is 1"), "{said}");
 }
+
+#[test]
+fn a_check_that_runs_out_of_time_names_the_cause() {
+    let dev = Dev::single();
+    dev.ok("unibusctl policy quota 'check.>' --room-bytes 1KiB");
+
+    let said = dev.fails("unibusctl --timeout 15s check --count 10000", &[3]);
+    assert!(said.contains("no space left in its quota") && said.contains("DISK_FULL"), "{said}");
+}

@@ -4,7 +4,8 @@
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use unibus_client::{Client, Error, Item, Messages, Reason, RoomSettings, Unibus};
+use tokio::sync::mpsc;
+use unibus_client::{Client, ClientEvent, Error, Item, Messages, Reason, RoomSettings, Unibus};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::subject::Subject;
 
@@ -72,6 +73,9 @@ const RESTARTS_MAX: u32 = 8;
 /// Time for which a failed or interrupted check tries to remove its room. It is short, because monitoring waits for the
 /// verdict, and the cluster may be down. The next check removes a room that was left.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Age up to which a failed attempt counts as the cause of a check's timeout. An attempt takes up to 5 s, and the pause
+/// before the next one is shorter, so an older failure was overcome.
+const CAUSE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Runs `check`, and returns the exit code.
 pub async fn run(args: &CheckArgs, global: &Global, out: Output) -> u8 {
@@ -153,6 +157,7 @@ struct SingleCheck<'a> {
 impl SingleCheck<'_> {
     /// Runs the check within `timeout`, and returns the latency of each message.
     async fn run(&mut self, timeout: Duration) -> Result<Vec<Duration>> {
+        let events = self.client.events();
         let attempts = Box::pin(async {
             for _ in 0..RESTARTS_MAX {
                 match self.run_steps().await {
@@ -162,14 +167,20 @@ impl SingleCheck<'_> {
             }
             self.run_steps().await
         });
-        let finished = tokio::time::timeout(timeout, attempts).await;
-        finished.unwrap_or_else(|_| {
-            let done = self.steps.done.last().map_or("none", |(name, _)| name);
-            let message = format!(
-                "check: the test did not finish within {}; the last completed step was: {done}",
-                format_duration(timeout)
-            );
-            Err(Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"))
+        // A call that is retried has the same timeout but begins later, so it never gets to return its error.
+        let cause = tokio::select! {
+            finished = attempts => return finished,
+            cause = watch_retries(events, timeout) => cause,
+        };
+
+        let done = self.steps.done.last().map_or("none", |(name, _)| name);
+        let message = format!(
+            "check: the test did not finish within {}; the last completed step was: {done}",
+            format_duration(timeout)
+        );
+        Err(match cause {
+            Some(cause) => Failure::from(cause).during(format!("{message}; the cause")),
+            None => Failure::of_code(ErrorCode::OutcomeUnknown, message).remedy("unibusctl status"),
         })
     }
 
@@ -208,6 +219,21 @@ impl SingleCheck<'_> {
         let Ok(bus) = bus(self.client.clone()).map(Unibus::keys_in_memory) else { return };
         for room in &self.rooms {
             own_rooms::remove(bus.client(), &room.subject(self.client.identity().device_id())).await;
+        }
+    }
+}
+
+/// Reads a client's events for `duration`, and returns the error because of which the client is still retrying then.
+async fn watch_retries(mut events: mpsc::Receiver<ClientEvent>, duration: Duration) -> Option<Error> {
+    let mut end = std::pin::pin!(tokio::time::sleep(duration));
+    let mut last: Option<(Instant, Error)> = None;
+    loop {
+        let event = tokio::select! {
+            () = &mut end => return last.filter(|(at, _)| at.elapsed() < CAUSE_AGE_MAX).map(|(_, why)| why),
+            Some(event) = events.recv() => event,
+        };
+        if let ClientEvent::Retrying { why, .. } = event {
+            last = Some((Instant::now(), why));
         }
     }
 }
