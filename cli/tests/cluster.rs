@@ -142,6 +142,27 @@ fn keys_that_cannot_be_used() {
 }
 
 #[test]
+fn whoami_and_room_info_name_nodes_as_status_does() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create named");
+
+    let said = dev.ok("unibusctl whoami && unibusctl room info named");
+    assert!(said.contains("answered by\tn1\n") && said.contains("leader\tn1\n"), "{said}");
+}
+
+#[test]
+fn consumer_put_tells_when_and_whether_it_created_the_consumer() {
+    let dev = Dev::single();
+    dev.ok("unibusctl room create jobs");
+
+    for is_new in [true, false] {
+        let put: Value = serde_json::from_str(&dev.ok("unibusctl consumer put jobs work --json")).unwrap();
+        assert!(put["created"].is_string(), "{put}");
+        assert_eq!(put["created_now"], is_new, "{put}");
+    }
+}
+
+#[test]
 fn checks_leave_nothing_behind() {
     let dev = Dev::single();
     dev.ok("unibusctl check; unibusctl check --encrypted; unibusctl check --loop --for 1s; unibusctl room create kept.room");

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use unibus_client::Client;
 use unibus_proto::code::ErrorCode;
 use unibus_proto::v1::{GetStatusResponse, ListNodesResponse, NodeInfo, NodeState, NodeStatus};
 
@@ -225,6 +226,12 @@ pub fn state_name(state: NodeState) -> &'static str {
         NodeState::Removed => "removed",
         NodeState::Waiting => "waiting",
     }
+}
+
+/// Returns the name that `status` shows for the node `id`, or "node ID" if the cluster does not tell it.
+pub async fn fetch_node_name(client: &Client, id: u64) -> String {
+    let nodes = client.topology().await.map(|topology| topology.nodes).unwrap_or_default();
+    nodes.into_iter().find(|node| node.node_id == id).map_or_else(|| format!("node {id}"), |node| node.name)
 }
 
 #[cfg(test)]

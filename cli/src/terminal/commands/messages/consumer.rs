@@ -88,7 +88,7 @@ fn print_consumer_change(changed: &ChangedConsumer<'_>, out: Output) -> Result<(
     let (thing, value) = match changed.change {
         Change::Put { consumer, created, .. } => {
             let mut value = consumer_json(consumer);
-            value["created"] = created.into();
+            value["created_now"] = created.into();
             ("consumer", value)
         }
         Change::Reset { consumer, from, undo_to } => {

@@ -17,6 +17,7 @@ use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, hex, thousands};
 use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
 use crate::operations::Summary;
+use crate::operations::cluster::node::fetch_node_name;
 use crate::operations::people::root;
 use crate::operations::people::user::{KeyChanges, fingerprint, pin_key, role_name, set_role, status_name};
 use crate::session::{During, Session, sealer};
@@ -275,6 +276,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
             }),
         );
     }
+    let node = fetch_node_name(&cx.client, me.node_id).await;
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     let mut rows = vec![
         row("user", me.user),
@@ -283,7 +285,7 @@ pub async fn whoami(global: &Global, out: Output) -> Result<()> {
         row("device", hex(&me.device_id)),
         row("device expires", device_expires.unwrap_or_else(|| "never".into())),
         row("cluster", cx.client.cluster_id().to_string()),
-        row("answered by", format!("node {}", me.node_id)),
+        row("answered by", node),
         row("token expires", rfc3339(me.expires_ms)),
     ];
     match chosen {

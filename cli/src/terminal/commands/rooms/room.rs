@@ -13,6 +13,7 @@ use crate::base::exit::{Failure, Result};
 use crate::base::output::{Column, FIELD_VALUE_COLUMNS, Output, bytes, count, hex, thousands};
 use crate::base::time::{exact_duration, rfc3339};
 use crate::operations::Context;
+use crate::operations::cluster::node::fetch_node_name;
 use crate::operations::people::succession;
 use crate::operations::rooms::settings::{self, NewRoom, RetentionChange, RoomUpdate};
 use crate::operations::rooms::{
@@ -253,6 +254,7 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
         }
         return out.object("room", value);
     }
+    let leader = if room.leader == 0 { "none".into() } else { fetch_node_name(client, room.leader).await };
     let row = |name: &str, value: String| vec![name.to_owned(), value];
     let mut rows = vec![
         row("subject", room.subject.clone()),
@@ -266,7 +268,7 @@ async fn print_room_info(client: &Client, subject: &Subject, out: Output) -> Res
         row("members", room.members.to_string()),
         row("roster height", room.roster_height.to_string()),
         row("shard", format!("s{}", room.shard)),
-        row("leader", if room.leader == 0 { "none".into() } else { format!("node {}", room.leader) }),
+        row("leader", leader),
         row("created", rfc3339(room.created_ms)),
     ];
     let state = if is_full { "; the room is full, and publishers wait" } else { "" };
