@@ -138,6 +138,8 @@ fn the_last_node_that_a_credential_bundle_knows_is_kept() {
     home.ok("unibusctl user revoke revoked --yes && unibusctl identity new rekeyed");
     home.ok("unibusctl user rekey rekeyed --key rekeyed.pub --yes");
     assert_eq!(stranded(home), "kept", "no program starts from a keeper");
+    home.fails("unibusctl service new kept --keeper kept.keeper --out - > /dev/full", &[1]);
+    assert_eq!(stranded(home), "kept", "the bundle was not printed");
     home.fails("unibusctl service rotate kept --out - > /dev/full", &[3]);
     assert_eq!(stranded(home), "kept", "the new bundle was not written");
 

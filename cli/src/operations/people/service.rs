@@ -48,6 +48,8 @@ pub struct CreatedService<'a> {
     /// True if an earlier run had already added the service's user.
     pub user_existed: bool,
     forward_secret: Vec<&'a Subject>,
+    /// The service's keeper, if it must record the addresses of a bundle that is yet to be printed.
+    recording_keeper: Option<Identity>,
 }
 
 impl CreatedService<'_> {
@@ -73,6 +75,13 @@ impl CreatedService<'_> {
             format!("; keep the secret {} for `service rotate`, and never deploy it", keeper.display())
         });
         Summary::line(line).hint(outcome).hint(format!("next: {next}{keeper}"))
+    }
+
+    /// Finishes the creation of a service with a keeper and no output file. Call it once the bundle is printed.
+    pub async fn record_printed_addresses(&self, client: &Client) -> Result<()> {
+        let Some(keeper) = &self.recording_keeper else { return Ok(()) };
+        let recorded = bundle::record_addresses(client, keeper, &self.bundle.nodes).await;
+        recorded.map_err(|failure| failure.partly().remedy("run the same command again to finish"))
     }
 
     /// Warns about anything that would keep the service from working with its bundle. This contacts the nodes, so print
@@ -168,10 +177,14 @@ async fn run_creation_steps<'a>(
         bundle = issued.map_err(|failure| with_resume_remedy(failure.partly(), &bundle, file, rescue))?;
     }
     // The keeper signs in, because the device of a deployed bundle may have been retired.
-    let recorded = bundle::record_addresses(client, &signer.identity, &bundle.nodes).await;
-    recorded.map_err(|failure| with_resume_remedy(failure.partly(), &signer, file, rescue))?;
+    // An earlier bundle of that keeper stays the newest one until this bundle is saved or printed.
+    let recording_keeper = (input.keeper.is_some() && output.is_none()).then(|| signer.identity.clone());
+    if recording_keeper.is_none() {
+        let recorded = bundle::record_addresses(client, &signer.identity, &bundle.nodes).await;
+        recorded.map_err(|failure| with_resume_remedy(failure.partly(), &signer, file, rescue))?;
+    }
 
-    Ok(CreatedService { input, bundle, user_existed, forward_secret })
+    Ok(CreatedService { input, bundle, user_existed, forward_secret, recording_keeper })
 }
 
 /// Loads the credentials that an interrupted earlier run wrote to `path` for this service. `None` if the file does not

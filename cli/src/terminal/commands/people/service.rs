@@ -53,6 +53,8 @@ async fn create_service(cx: &Context, args: &ServiceNewArgs, out: Output) -> Res
         }
         return Err(failure.during(format!("create the service {name}")));
     }
+    let recorded = Box::pin(created.record_printed_addresses(&cx.client)).await;
+    recorded.map_err(|failure| failure.during(format!("create the service {name}")))?;
     created.warn_of_obstacles(cx).await;
     Ok(())
 }
