@@ -203,7 +203,7 @@ fn consumers_over_filters_survive_a_round_trip() {
         made.out,
         "+ consumer w over jobs.>\n+ consumer w over jobs.*.eu\n\
          + room jobs.plain\n+ member recovery of room jobs.plain: admin\n\
-         + room jobs.slow\n+ member recovery of room jobs.slow: admin\n~ consumer w of room jobs.slow\n\
+         + room jobs.slow\n+ member recovery of room jobs.slow: admin\n~ consumer w of room jobs.slow: ack_wait 1h\n\
          + room jobs.web.eu\n+ member recovery of room jobs.web.eu: admin\n",
         "{made:?}"
     );
@@ -224,7 +224,8 @@ fn consumers_over_filters_survive_a_round_trip() {
     let changed = exported.replace("\"5m\"", "\"6m\"");
     assert_eq!(
         rehearse_and_apply(&node, &changed, "").out,
-        "~ consumer w over jobs.>\n~ consumer w over jobs.*.eu\n~ consumer w of room jobs.slow\n"
+        "~ consumer w over jobs.>: ack_wait 6m\n~ consumer w over jobs.*.eu: ack_wait 7m\n\
+         ~ consumer w of room jobs.slow: ack_wait 1h\n"
     );
     assert_eq!(export(&node), changed);
 }

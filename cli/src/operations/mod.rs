@@ -14,6 +14,7 @@ pub mod origin;
 pub mod people;
 pub mod place;
 pub mod publish;
+mod refusal;
 pub mod request;
 pub mod rooms;
 pub mod state;

@@ -9,13 +9,13 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::{ConsumerSettings, DeviceKind, UserRole};
 
 use super::{join_queues, rooms};
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
 use crate::base::warning::WarningCode;
 use crate::operations::envelope::{AgentRoom, INBOX_CONSUMER};
 use crate::operations::people::root::pass_head_on;
-use crate::operations::people::{trust, user};
+use crate::operations::people::{invitation, trust, user};
 use crate::operations::{Context, Summary};
 use crate::session::follow::known_addresses;
 use crate::session::profile::{ProfileStore, absolute};
@@ -49,8 +49,16 @@ pub async fn create(cx: &Context, name: &Handle, dir: &Path, plaintext: bool) ->
         rooms::require_plaintext_allowed(client, name, &step).await?;
     }
     client.check_can_certify(&step).await.during(&step)?;
+    invitation::refuse_invited_name(client, name).await.map_err(|failure| failure.during(&step))?;
+
+    // The keys are on disk before the user exists, so that an interruption cannot leave a user without keys.
+    let is_new_file = path.symlink_metadata().is_err();
     let identity = create_or_load_identity(name, &client.identity().handle, &path)?;
-    let is_new = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step)?.created;
+    let added = client.add_user(&identity.public_card(), UserRole::Member).await.during(&step);
+    if is_new_file && added.as_ref().is_err_and(|failure| failure.happened == Happened::No) {
+        std::fs::remove_file(&path).ok();
+    }
+    let is_new = added?.created;
     user::pin_key(cx, &identity.public_card()).await?;
     if is_new && trust_path(&path).exists() {
         // It names another cluster.

@@ -84,6 +84,10 @@ pub async fn put(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
+    // The nodes store any name, so a mistyped one would give the consumer to whoever gets that name later.
+    for user in input.share.iter().flatten() {
+        client.user(user).await.during(format!("share consumer {name} with {user}"))?;
+    }
     if let Some(rate) = input.rate.filter(|rate| rate.count > 0) {
         client.check_consumer_rate(name, rate)?;
     }

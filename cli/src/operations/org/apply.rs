@@ -10,10 +10,11 @@ use unibus_proto::id::Handle;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::{QuotaChange, Right};
 
-use super::file::{GrantedRight, MemberRole};
+use super::file::{Consumer, GrantedRight, MemberRole};
 use super::plan::Change;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{bytes, count};
+use crate::base::time::exact_duration;
 use crate::operations::Context;
 use crate::operations::people::ending::follow_up;
 use crate::operations::people::user::pin_key;
@@ -140,6 +141,19 @@ fn to_api_rights(rights: &[GrantedRight]) -> Vec<Right> {
     rights.iter().map(|right| (*right).into()).collect()
 }
 
+/// Lists the settings that `consumer` gives under their names in the file, such as `ack_wait 5m, rate 10/s`.
+fn describe_settings(consumer: &Consumer) -> String {
+    let Consumer { ack_wait, deliveries_max, unacked_max, retry, rate, .. } = *consumer;
+    let settings = [
+        (ack_wait > 0).then(|| format!("ack_wait {}", exact_duration(ack_wait))),
+        (deliveries_max > 0).then(|| format!("deliveries_max {deliveries_max}")),
+        (unacked_max > 0).then(|| format!("unacked_max {unacked_max}")),
+        (retry > 0).then(|| format!("retry {}", exact_duration(retry))),
+        rate.map(|rate| format!("rate {rate}")),
+    ];
+    settings.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
 /// Formats a change as one line that starts with `+` for an addition, `~` for a modification or `-` for a removal.
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -156,8 +170,9 @@ impl fmt::Display for Change {
             Self::RoomQuota { filter, size } => write!(f, "~ quota for {filter}: {} per room", bytes(*size)),
             Self::UserQuota { rooms: 0 } => write!(f, "- quota for each user"),
             Self::UserQuota { rooms } => write!(f, "~ quota for each user: {}", count(*rooms, "room")),
-            Self::PutFilter { filter, name, is_new, .. } => {
-                write!(f, "{} consumer {name} over {filter}", if *is_new { '+' } else { '~' })
+            Self::PutFilter { filter, name, is_new: true, .. } => write!(f, "+ consumer {name} over {filter}"),
+            Self::PutFilter { filter, name, consumer, .. } => {
+                write!(f, "~ consumer {name} over {filter}: {}", describe_settings(consumer))
             }
             Self::RemoveFilter { filter, name } => write!(f, "- consumer {name} over {filter}, in all its rooms"),
             Self::CreateRoom { subject, .. } => write!(f, "+ room {subject}"),
@@ -166,8 +181,11 @@ impl fmt::Display for Change {
             Self::AddMember { subject, user, role } => write!(f, "+ member {user} of room {subject}: {}", lower(role)),
             Self::SetMember { subject, user, role } => write!(f, "~ member {user} of room {subject}: {}", lower(role)),
             Self::RemoveMember { subject, user } => write!(f, "- member {user} of room {subject}"),
-            Self::PutConsumer { subject, name, is_new, .. } => {
-                write!(f, "{} consumer {name} of room {subject}", if *is_new { '+' } else { '~' })
+            Self::PutConsumer { subject, name, differences: None, .. } => {
+                write!(f, "+ consumer {name} of room {subject}")
+            }
+            Self::PutConsumer { subject, name, differences: Some(differences), .. } => {
+                write!(f, "~ consumer {name} of room {subject}: {}", describe_settings(differences))
             }
             Self::RemoveConsumer { subject, name } => write!(f, "- consumer {name} of room {subject}"),
             Self::PutSchedule { subject, name, is_new, .. } => {

@@ -22,7 +22,7 @@ use std::io;
 use unibus_host::input::text;
 use unibus_proto::id::Handle;
 
-use crate::base::exit::{Exit, Failure, Result};
+use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::count;
 use crate::base::summary::Remark;
 use crate::base::warning::WarningCode;
@@ -196,6 +196,8 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
                 let step = format!("{change}, after {}", count(done.len() as u64, "change"));
+                let is_partly = failure.happened == Happened::No && !done.is_empty();
+                let failure = if is_partly { Failure { happened: Happened::Partly, ..failure } } else { failure };
                 return Err(failure.during(step).remedy(match input.plan {
                     Some(_) => "make a new dry run; it lists only the remaining changes",
                     None => "run the same command again; it applies only the remaining changes",

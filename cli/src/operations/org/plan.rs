@@ -62,7 +62,7 @@ pub enum Change {
     AddMember { subject: String, user: String, role: MemberRole },
     SetMember { subject: String, user: String, role: MemberRole },
     RemoveMember { subject: String, user: String },
-    PutConsumer { subject: String, name: String, consumer: Consumer, is_new: bool },
+    PutConsumer { subject: String, name: String, consumer: Consumer, differences: Option<Consumer> },
     RemoveConsumer { subject: String, name: String },
     PutSchedule { subject: String, name: String, schedule: Schedule, is_new: bool },
     RemoveSchedule { subject: String, name: String },
@@ -367,18 +367,19 @@ impl PlanBuilder<'_> {
     fn plan_consumers(&mut self, subject: &str, known: &Table<Consumer>, wanted: &Table<Consumer>, file: &Org) {
         for (name, consumer) in entries(wanted) {
             let present = get(known, name);
+            let differences = present.and_then(|present| consumer.changes_to(present));
             if let Some(present) = present.filter(|present| !consumer.key.is_empty() && consumer.key != present.key) {
                 self.plan.unresolved.push(format!(
                     "consumer {name} of room {subject}: found the key {:?} in the file and {:?} in the cluster, but \
                      the key cannot be changed after a consumer is created; create another consumer",
                     consumer.key, present.key
                 ));
-            } else if present.is_none_or(|present| consumer.changes_to(present).is_some()) {
+            } else if present.is_none() || differences.is_some() {
                 self.plan.changes.push(Change::PutConsumer {
                     subject: subject.into(),
                     name: name.clone(),
                     consumer: consumer.clone(),
-                    is_new: present.is_none(),
+                    differences,
                 });
             }
         }

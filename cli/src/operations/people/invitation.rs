@@ -10,7 +10,7 @@ use unibus_proto::id::Handle;
 use unibus_proto::v1::{Invitation, RoomInvitation, StoredInvitation};
 
 use super::{Membership, bundle};
-use crate::base::exit::Result;
+use crate::base::exit::{Exit, Failure, Result};
 use crate::base::random::fill;
 use crate::base::time::rfc3339;
 use crate::operations::{Context, Summary};
@@ -77,6 +77,21 @@ pub async fn withdraw(cx: &Context, handle: &Handle) -> Result<Summary> {
     withdrawn.map_err(|failure| failure.remedy("unibusctl user invitation list"))?;
     Ok(Summary::line(handle.as_str())
         .hint(format!("the token for {handle} no longer works\nnext: unibusctl user invitation list")))
+}
+
+/// Fails if `handle` has an open invitation, which a new user of that name would cancel.
+pub async fn refuse_invited_name(client: &Client, handle: &Handle) -> Result<()> {
+    let invitations = match listed(client).await {
+        // The caller may not add a user either, and that refusal has the better remedy.
+        Err(failure) if failure.exit == Exit::Denied => return Ok(()),
+        found => found?,
+    };
+    if !invitations.iter().any(|listed| listed.state == "open" && listed.invitation.user == handle.as_str()) {
+        return Ok(());
+    }
+    let message = format!("found an open invitation for {handle}, expected an unused name; nothing was changed");
+    Err(Failure::of_code(ErrorCode::AlreadyExists, message)
+        .remedy(format!("choose another name, or first run: unibusctl user invitation withdraw {handle}")))
 }
 
 /// An invitation as the nodes report it.

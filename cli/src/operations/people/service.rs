@@ -13,7 +13,7 @@ use unibus_proto::signed::sha256;
 use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{DeviceKind, Right, RoomRole, UserRole, UserStatus};
 
-use super::{Membership, bundle, device, trust, user};
+use super::{Membership, bundle, device, invitation, trust, user};
 use crate::base::exit::{Failure, Happened, Result};
 use crate::base::random::fill;
 use crate::base::time::now_ms;
@@ -363,8 +363,8 @@ async fn refuse_other_roles(client: &Client, input: &NewService, missing: &[&Sub
     Ok(())
 }
 
-/// Checks that no user has the service's name, unless an interrupted earlier run created that user. Returns whether the
-/// user exists.
+/// Checks that no user or open invitation has the service's name, unless an interrupted earlier run created that user.
+/// Returns whether the user exists.
 async fn check_user_is_new_or_resumed(
     client: &Client,
     input: &NewService,
@@ -372,7 +372,9 @@ async fn check_user_is_new_or_resumed(
 ) -> Result<bool> {
     let name = &input.name;
     let user = match client.user(name).await {
-        Err(error) if error.code == ErrorCode::UserNotFound => return Ok(false),
+        Err(error) if error.code == ErrorCode::UserNotFound => {
+            return invitation::refuse_invited_name(client, name).await.map(|()| false);
+        }
         found => found.during(format!("user {name}"))?,
     };
     if earlier.is_none_or(|bundle| user.user_key != bundle.identity.user_key.as_bytes()[..]) {

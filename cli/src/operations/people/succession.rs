@@ -13,6 +13,7 @@ use super::{root, with_confirmation_status};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{count, preview};
 use crate::base::warning::WarningCode;
+use crate::operations::refusal::advise_cluster_admin;
 use crate::operations::rooms::own_rooms::is_scratch_room;
 use crate::operations::rooms::role_name;
 use crate::operations::{Context, Summary};
@@ -52,7 +53,8 @@ impl RevokedUser {
 /// Ends the access of all devices of a user, after a confirmation.
 pub async fn revoke(cx: &Context, user: &Handle) -> Result<RevokedUser> {
     cx.confirm(&format!("{user} will lose all access, and their open streams will be closed"), user.as_str())?;
-    let answer = cx.client.revoke_user(user).await.during(format!("revoke user {user}"))?;
+    let revoked = cx.client.revoke_user(user).await.during(format!("revoke user {user}"));
+    let answer = advise_cluster_admin(&cx.client, revoked).await?;
     let rooms = list_and_follow_up(cx, user, Ending::Access).await?;
     Ok(RevokedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, rooms })
 }

@@ -16,6 +16,7 @@ use super::{root, with_confirmation_status};
 use crate::base::exit::Result;
 use crate::base::output::hex;
 use crate::base::warning::{Warning, WarningCode};
+use crate::operations::refusal::advise_cluster_admin;
 use crate::operations::{Context, Summary};
 use crate::session::{During, sealer};
 
@@ -61,7 +62,8 @@ impl RoleChanged {
 pub async fn set_role(cx: &Context, handle: &Handle, role: RoleArg) -> Result<RoleChanged> {
     let client = &cx.client;
     let role = UserRole::from(role);
-    let answer = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)))?;
+    let changed = client.set_user_role(handle, role).await.during(format!("make user {handle} {}", role_name(role)));
+    let answer = advise_cluster_admin(client, changed).await?;
     Ok(RoleChanged {
         user: answer.user.unwrap_or_default(),
         missing: answer.missing,

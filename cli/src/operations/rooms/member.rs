@@ -12,6 +12,7 @@ use super::role_name;
 use crate::base::exit::{Failure, Result};
 use crate::base::output::count;
 use crate::base::warning::WarningCode;
+use crate::operations::refusal::advise_room_admin;
 use crate::operations::state::{abbreviated_names, state_of};
 use crate::operations::{Context, Summary};
 use crate::session::{During, bus};
@@ -86,7 +87,8 @@ pub async fn note_closed_messages(cx: &Context, closed: u64, subject: &Subject, 
 pub async fn set_role(cx: &Context, member: Member, role: RoomRole) -> Result<ChangedMember> {
     let Member { subject, user } = &member;
     let step = format!("make {user} {} of room {subject}", role_name(role));
-    let done = cx.client.set_member_role(subject, user, role).await.during(step)?;
+    let changed = cx.client.set_member_role(subject, user, role).await.during(step);
+    let done = advise_room_admin(&cx.client, subject, changed).await?;
     Box::pin(warn_of_suspended_schedules(cx, subject, user)).await;
     Ok(ChangedMember { member, role, sequence: done.sequence, closed_messages: 0, history: Ok(None) })
 }
@@ -100,6 +102,7 @@ pub async fn remove(cx: &Context, member: Member) -> Result<ChangedMember> {
     let queue = client.room(subject).await.ok().filter(|room| room.until_acked);
     let unfinished = if queue.is_some() { unfinished_consumers(client, subject, user).await } else { None };
     let removed = client.remove_member(subject, user).await.during(format!("remove {user} from room {subject}"));
+    let removed = advise_room_admin(client, subject, removed).await;
     let done = removed.map_err(|failure| with_non_member_remedy(failure, subject))?;
     for name in unfinished.unwrap_or_default() {
         cx.warn(WarningCode::JobsLeft.with(format!(
