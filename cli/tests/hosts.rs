@@ -10,43 +10,43 @@ use crate::node::Node;
 const SERVICE: u32 = 65_534;
 
 /// Nodes that are started one by one from the folders of a plan.
-struct Hosts {
+pub struct Hosts {
     running: BTreeMap<usize, NodeProcess>,
-    home: Home,
+    pub home: Home,
 }
 
 impl Hosts {
-    fn plan(count: u64) -> Self {
+    pub fn plan(count: u64) -> Self {
         let home = Home::new();
         home.plan("plan", count, 1);
         Self { running: BTreeMap::new(), home }
     }
 
-    fn start(&mut self, numbers: &[usize]) {
+    pub fn start(&mut self, numbers: &[usize]) {
         for number in numbers {
             self.running.insert(*number, self.home.run_node(&format!("n{number}"), &[]));
         }
     }
 
-    fn stop(&mut self, numbers: &[usize]) {
+    pub fn stop(&mut self, numbers: &[usize]) {
         self.running.retain(|number, _| !numbers.contains(number));
     }
 
-    fn wait_for(&self, page: &str, numbers: &[usize]) {
+    pub fn wait_for(&self, page: &str, numbers: &[usize]) {
         for number in numbers {
             let probe = format!("unibus-node probe {page} --config plan/n{number}/node.toml");
             until(&probe, || self.sh(&probe).status.success());
         }
     }
 
-    fn add_admin(&self) {
+    pub fn add_admin(&self) {
         self.ok("unibusctl identity new ann && unibus-node admin add --config plan/n1/node.toml --key ann.pub");
         self.add_profile();
         self.ok("unibusctl trust init --yes");
     }
 
     /// Writes a profile with the client addresses in the plan.
-    fn add_profile(&self) {
+    pub fn add_profile(&self) {
         self.ok(r#"unibusctl profile add it --identity ann.identity --ca plan/n1/client-ca.crt \
             $(sed -n 's/^client = "\(.*\)"/--node \1/p' plan/ca/nodes.toml)"#);
     }
@@ -55,7 +55,7 @@ impl Hosts {
         self.home.sh(&format!("set -e; {script}"))
     }
 
-    fn ok(&self, script: &str) -> String {
+    pub fn ok(&self, script: &str) -> String {
         let output = self.sh(script);
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()

@@ -64,7 +64,7 @@ pub fn respond_with_page(page: &Page, status: StatusCode, view: View) -> Respons
                 main #content tabindex="-1" {
                     (render_cluster_problems(&health))
                     (render_heading(page, &view))
-                    @if let Some(outcome) = outcome { (render_action_result(&outcome)) }
+                    @if let Some(outcome) = outcome { (render_result_once(&outcome)) }
                     (view.body)
                     @if !command.words.is_empty() {
                         p.terminal { "In a terminal: " (ui::command(&command.line(&page.console.global))) }
@@ -186,9 +186,34 @@ pub fn render_action_result(outcome: &Outcome) -> Markup {
     render_outcome(outcome, Tone::Good, "Done")
 }
 
-/// Renders the command line and the output of a dry run.
+/// Renders the result of an action on the page that follows it. If the result has a secret, a reload omits its output.
+fn render_result_once(outcome: &Outcome) -> Markup {
+    if outcome.take_view() {
+        return render_action_result(outcome);
+    }
+    html! {
+        div #result role="status" {
+            @if let Err(failure) = &outcome.result { (ui::failure(failure)) }
+            (ui::notice(Tone::Neutral, html! {
+                p { "The output of " (ui::command(&outcome.line)) " is secret, and is shown only once." }
+            }))
+        }
+    }
+}
+
+/// Renders the command line and the output of a dry run, and repeats its removals in a notice of their own.
 pub fn render_dry_run(outcome: &Outcome) -> Markup {
-    render_outcome(outcome, Tone::Neutral, "Dry run")
+    let changes = outcome.result.iter().flat_map(|summary| &summary.lines);
+    let removals: Vec<&str> = changes.filter_map(|change| change.strip_prefix("- ")).collect();
+    html! {
+        (render_outcome(outcome, Tone::Neutral, "Dry run"))
+        @if !removals.is_empty() {
+            (ui::notice(Tone::Bad, html! {
+                p { "The changes remove:" }
+                ul { @for removal in &removals { li { strong { (ui::text(removal)) } } } }
+            }))
+        }
+    }
 }
 
 fn render_outcome(outcome: &Outcome, tone_of_success: Tone, success: &str) -> Markup {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -101,6 +102,8 @@ pub struct Monitor {
     last_seen_ms: Mutex<BTreeMap<u64, u64>>,
     /// The registered nodes, as they were last listed.
     members: Mutex<Vec<NodeInfo>>,
+    /// True if the cluster's last answer has refused that list, which is only for admins.
+    lacks_admin_role: AtomicBool,
 }
 
 impl Monitor {
@@ -131,6 +134,11 @@ impl Monitor {
         self.members.lock().iter().any(|it| it.node_id == node.node_id && it.state() == NodeState::Draining)
     }
 
+    /// Returns whether the user was no admin of the cluster when it last answered.
+    pub fn lacks_admin_role(&self) -> bool {
+        self.lacks_admin_role.load(Ordering::Relaxed)
+    }
+
     /// Polls the cluster's status, nodes and activity for ever. Each is polled in its own loop, so that the status
     /// stays current while the other requests wait for a quorum.
     pub async fn poll_cluster(&self, client: &Client) {
@@ -139,8 +147,15 @@ impl Monitor {
 
     async fn observe_members(&self, client: &Client) {
         loop {
-            if let Ok(list) = client.list_nodes().await {
-                *self.members.lock() = list.nodes;
+            match client.list_nodes().await {
+                Ok(list) => {
+                    *self.members.lock() = list.nodes;
+                    self.lacks_admin_role.store(false, Ordering::Relaxed);
+                }
+                Err(error) if error.code == ErrorCode::Forbidden => {
+                    self.lacks_admin_role.store(true, Ordering::Relaxed)
+                }
+                Err(_) => {}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -24,7 +24,7 @@ pub const RESULT_KEY_PARAMETER: &str = "done";
 pub enum Permission {
     /// The right to publish in the page's room, which includes writing its keys and schedules.
     Publish,
-    /// The right to change the members and settings of the page's room.
+    /// The right to change the members and settings of the page's room, and to erase its messages.
     Manage,
     /// The right to manage the page's room, or else the cluster's admin role.
     Delete,

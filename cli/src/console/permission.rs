@@ -13,6 +13,19 @@ impl Page {
         !self.denied.contains(&permission)
     }
 
+    /// Returns whether the user is `owner`, or may manage the page's room and with it the objects of other users.
+    pub fn may_manage_object_of(&self, owner: &str) -> bool {
+        owner == self.client().identity().handle.as_str() || self.may(Permission::Manage)
+    }
+
+    /// Like [`look_up_cluster_role`](Self::look_up_cluster_role), but takes the monitor's last answer, so that the page
+    /// works without a quorum.
+    pub fn recall_cluster_role(&mut self) {
+        if self.console.monitor.lacks_admin_role() {
+            self.denied.push(Permission::ClusterAdmin);
+        }
+    }
+
     /// Looks up whether the user has [`Permission::ClusterAdmin`].
     pub async fn look_up_cluster_role(&mut self) -> Result<()> {
         let handle = &self.client().identity().handle;

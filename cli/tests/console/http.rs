@@ -6,6 +6,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use crate::node::{Node, PATIENCE};
 
+const URL_ENCODED: &str = "application/x-www-form-urlencoded";
+
 /// A console on a free port, with a browser that is signed in.
 pub struct Console {
     process: Child,
@@ -95,7 +97,12 @@ impl Console {
 
     /// Submits a form with these further values, and follows the redirect.
     pub fn submit(&self, form: &Form, values: &[(&str, &str)]) -> Answer {
-        self.post(form, "application/x-www-form-urlencoded", form.encode(values).as_bytes())
+        self.follow(self.post(form, URL_ENCODED, form.encode(values).as_bytes()))
+    }
+
+    /// Submits a form with these further values, and returns the link to which the console redirects.
+    pub fn submit_without_following(&self, form: &Form, values: &[(&str, &str)]) -> String {
+        self.location(&self.post(form, URL_ENCODED, form.encode(values).as_bytes())).into()
     }
 
     /// Submits a form with a file, which is given by its field, its name and its content.
@@ -105,19 +112,22 @@ impl Console {
             form.with(values).map(|(field, text)| format!("{}\r\n\r\n{text}\r\n", head(field))).collect();
         let before = format!("{texts}{}; filename=\"{name}\"\r\n\r\n", head(field));
         let body = [before.as_bytes(), content, b"\r\n--boundary--\r\n"].concat();
-        self.post(form, "multipart/form-data; boundary=boundary", &body)
+        self.follow(self.post(form, "multipart/form-data; boundary=boundary", &body))
     }
 
     fn post(&self, form: &Form, content_type: &str, body: &[u8]) -> Answer {
         let origin = format!("http://{}", self.address);
         let headers =
             [("host", &*self.address), ("cookie", &self.cookie), ("origin", &origin), ("content-type", content_type)];
-        let answer = self.request("POST", &format!("{}do/{}", self.root, form.action), &headers, body);
-        if answer.status == 303 {
-            self.get(answer.header("location").strip_prefix(&self.root).unwrap())
-        } else {
-            answer
-        }
+        self.request("POST", &format!("{}do/{}", self.root, form.action), &headers, body)
+    }
+
+    fn follow(&self, answer: Answer) -> Answer {
+        if answer.status == 303 { self.get(self.location(&answer)) } else { answer }
+    }
+
+    fn location<'a>(&self, redirect: &'a Answer) -> &'a str {
+        redirect.header("location").strip_prefix(&self.root).unwrap()
     }
 
     /// Runs an action that a page offers, and returns the page with its result. It must succeed.

@@ -65,6 +65,55 @@ fn a_user_is_invited_promoted_revoked_and_reinstated() {
 }
 
 #[test]
+fn a_name_that_is_invited_or_taken_gets_no_service_and_no_agent() {
+    let node = Node::start();
+    node.ok("identity new bob --out elsewhere && u user add bob --key elsewhere/bob.pub && u user invite dave");
+    let console = Console::start(&node, &[]);
+
+    for (page, action) in [("people", "service-new"), ("agents", "agent-new")] {
+        let refusal = |name| console.submit(&console.form(page, action), &[("name", name)]).expect(422);
+        assert!(refusal("dave").contains("unibusctl user invitation withdraw dave"), "{action}");
+        assert!(refusal("bob").contains("ALREADY_EXISTS"), "{action}");
+    }
+
+    assert!(["bob.identity", "dave.identity"].iter().all(|file| !node.path().join(file).exists()));
+    node.ok("user invitation withdraw dave");
+    console.act("people", "service-new", &[("name", "dave")]);
+}
+
+#[test]
+fn a_secret_is_shown_once_for_each_submission() {
+    let node = Node::start();
+    let console = Console::start(&node, &[]);
+
+    for (action, field, name) in [("service-new", "name", "billing"), ("user-invite", "handle", "bob")] {
+        let form = console.form("people", action);
+        let link = console.submit_without_following(&form, &[(field, name)]);
+        let shown = console.page(&link);
+        let reloaded = console.page(&link);
+        assert!(reloaded.contains("shown only once") && !reloaded.contains(output(&shown)), "{reloaded}");
+
+        // After a double click, the browser keeps only the second page.
+        assert_eq!(output(&console.submit(&form, &[(field, name)]).done()), output(&shown));
+    }
+}
+
+#[test]
+fn an_admin_is_not_advised_to_ask_an_admin() {
+    let node = Node::start();
+    node.ok("room create notes --private");
+    let console = Console::start(&node, &[]);
+
+    let of_room = console.submit(&console.form("rooms/notes/members", "member-role"), &[("role", "reader")]);
+    let of_root = console.submit(&console.form("people/recovery", "user-role"), &[("role", "member")]);
+
+    for (answer, remedy) in [(of_room, "make another member admin first"), (of_root, "replace the root first")] {
+        let html = answer.expect(403);
+        assert!(html.contains(remedy) && !html.contains("ask an admin"), "{html}");
+    }
+}
+
+#[test]
 fn an_uncertified_key_is_verified_by_a_device_id() {
     let node = Node::start();
     add_uncertified(&node, "eve");

@@ -1,8 +1,11 @@
 //! The pages of rooms, consumers and agents, and `export` and `apply`.
 
+use std::process::Stdio;
+
 use serde_json::{Value, json};
 
 use super::http::{Console, Form, between, unescape};
+use crate::gate::agents::Host;
 use crate::node::{Node, until};
 
 /// Adds the user bob, with a profile of that name.
@@ -143,6 +146,79 @@ fn pages_offer_only_what_the_user_may_do() {
 }
 
 #[test]
+fn buttons_for_nodes_consumers_locks_and_erasing_follow_the_rights() {
+    let mut node = Node::start();
+    add_bob(&node);
+    node.ok("room create team --plaintext && u room member add team bob && u pub team one");
+    node.ok("consumer put team shared --share bob && u --profile bob consumer put team own");
+    let mut holder = node.command("unibusctl");
+    let mut holder = holder.args(["lock", "team/deploy", "--", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
+    let of_bob = Console::start(&node, &["--profile", "bob"]);
+    until("the lock is held", || of_bob.page("rooms/team/locks").contains(">deploy<").then_some(()));
+    let is_offered = |page: &str, action: &str| of_bob.page(page).contains(&format!("\"do/{action}?"));
+    let shared = "rooms/team/consumers/shared";
+    let managing = [
+        (shared, "consumer-pause"),
+        (shared, "consumer-reset"),
+        (shared, "consumer-remove"),
+        ("rooms/team/locks", "lock-break"),
+        ("rooms/team/messages/1", "message-erase"),
+    ];
+
+    assert!(is_offered(shared, "consumer-change") && is_offered("rooms/team/consumers/own", "consumer-remove"));
+    of_bob.act(shared, "consumer-change", &[("retry", "1h")]);
+    assert_eq!(managing.map(|(page, action)| is_offered(page, action)), [false; 5]);
+    node.ok("room member role team bob admin");
+    assert_eq!(managing.map(|(page, action)| is_offered(page, action)), [true; 5]);
+    drop(holder.stdin.take());
+    holder.wait().unwrap();
+
+    let shows_node_without_buttons = |html: &str| html.contains("<h2>n1 ") && !html.contains("\"do/");
+    until("the role is known", || shows_node_without_buttons(&of_bob.page("nodes")).then_some(()));
+    node.stop();
+    assert!(shows_node_without_buttons(&of_bob.page("nodes")));
+    of_bob.page("overview");
+}
+
+#[test]
+fn a_consumer_is_shared_only_with_users_that_exist() {
+    let node = Node::start();
+    add_bob(&node);
+    node.ok("room create jobs --plaintext");
+    let console = Console::start(&node, &[]);
+    let create = console.form("rooms/jobs/consumers", "consumer-create");
+
+    let refusal = console.submit(&create, &[("name", "w"), ("share", "bob, nobody")]).expect(404);
+
+    assert!(refusal.contains("USER_NOT_FOUND") && refusal.contains("with nobody"), "{refusal}");
+    assert_eq!(node.ok("consumer list jobs"), "");
+    console.submit(&create, &[("name", "w"), ("share", "bob, alice")]).done();
+}
+
+#[test]
+fn an_agent_answers_or_gives_up_while_the_form_waits() {
+    let node = Node::start();
+    node.ok("agent new scout");
+    let console = Console::start(&node, &[]);
+    let mut scout = Host::start(&node, "scout");
+    let mut ask = |mut done: Value| {
+        let form = console.form("agents", "agent-ask");
+        std::thread::scope(|scope| {
+            let asking = scope.spawn(|| console.submit(&form, &[("task", "how deep?"), ("wait", "2m")]));
+            done["id"] = scout.next()["id"].clone();
+            scout.ok("done", done);
+            asking.join().unwrap()
+        })
+    };
+
+    let answered = ask(json!({ "reply": "<b>42</b>" })).done();
+    assert_eq!(between(&answered, "<pre>", "</pre>"), Some("&lt;b&gt;42&lt;/b&gt;"));
+    let failed = ask(json!({ "outcome": "failed", "reply": "bedrock" })).text();
+    assert!(failed.contains("has given up") && failed.contains("bedrock"), "{failed}");
+    scout.end();
+}
+
+#[test]
 fn a_file_is_applied_after_its_dry_run_and_rooms_are_paged() {
     let node = Node::start();
     let console = Console::start(&node, &[]);
@@ -178,6 +254,7 @@ fn a_file_is_applied_after_its_dry_run_and_rooms_are_paged() {
     let upload = console.form("organization", "apply-file");
     let question = console.upload(&upload, &[("remove", "rooms")], ("file", "org.toml", fewer.as_bytes())).expect(200);
     assert!(question.contains("- room log.61"), "{question}");
+    assert!(question.contains("<strong>room log.61, with all messages</strong>"), "{question}");
     node.ok("room create precious");
     let refusal = console.submit(&Form::of(&question, "apply-file"), &[("_typed", "apply")]).expect(422);
     assert!(refusal.contains("has changed since the dry run"), "{refusal}");
@@ -230,7 +307,7 @@ fn the_dead_letters_of_another_user_are_read_and_repaired() {
     assert!(!update.contains(">Retry</a>") && !update.contains("listed%3D"), "{update}");
     assert_eq!(button(&update, "Show the current ones"), page);
     console.act_and_confirm(page, "dead-drop", &[], "w");
-    console.act(page, "dead-retry", &[]);
+    assert!(console.act(page, "dead-retry", &[]).contains("consumer w of room jobs will deliver 1 dead letter again"));
     assert_eq!((&of_bob()["dead"], &of_bob()["unacked"]), (&json!(20), &json!(1)));
     console.act(page, "dead-move-all", &[("to", "failed")]);
     assert_eq!(node.ok("sub failed --from earliest --until-end --lines").lines().count(), 21);

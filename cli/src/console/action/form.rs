@@ -33,12 +33,14 @@ pub struct Form<'a> {
     pub(super) page: &'a Page,
     pub(super) values: Values,
     pub(super) back: String,
+    /// False if the user may not take the action on this particular object.
+    pub(super) is_permitted: bool,
 }
 
 impl Action {
     /// Creates this action's form for `page`. On a room's page, the form gets a hidden field that identifies the room.
     pub fn form_for<'a>(&'static self, page: &'a Page) -> Form<'a> {
-        let form = Form { action: self, page, values: Values::default(), back: page.url() };
+        let form = Form { action: self, page, values: Values::default(), back: page.url(), is_permitted: true };
         match (page.subject(), page.room) {
             (Ok(subject), Some((id, history))) => form.with(ROOM_FIELD, format!("{subject} {id} {history}")),
             _ => form,
@@ -71,6 +73,11 @@ impl Form<'_> {
         Self { back, ..self }
     }
 
+    /// Offers the form only if `is_permitted`. This is for a permission that depends on the object, such as its owner.
+    pub fn only_if(self, is_permitted: bool) -> Self {
+        Self { is_permitted, ..self }
+    }
+
     /// Renders a page's main button, which opens the form. The form's values become part of the button's URL, so they
     /// must be neither large nor secret.
     pub fn primary_button(&self) -> Markup {
@@ -89,7 +96,7 @@ impl Form<'_> {
     }
 
     fn is_offered(&self) -> bool {
-        self.action.needs.is_none_or(|permission| self.page.may(permission))
+        self.is_permitted && self.action.needs.is_none_or(|permission| self.page.may(permission))
     }
 
     /// Returns whether the user can fill in any field, because the page has not fixed all values.

@@ -87,6 +87,8 @@ pub struct Action {
     pub next: Option<fn(&Values) -> String>,
     /// Whether the output contains message bodies, values or secrets. If so, `--no-bodies` forbids the action.
     pub shows_bodies: bool,
+    /// Whether the output contains a token or credentials. If so, reloading the page does not show it again.
+    pub shows_secret: bool,
 }
 
 /// The kind of effect that an action has.
@@ -120,6 +122,7 @@ impl Action {
             has_dry_run: false,
             next: None,
             shows_bodies: false,
+            shows_secret: false,
         }
     }
 }

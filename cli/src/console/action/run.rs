@@ -33,9 +33,28 @@ pub struct Outcome {
     pub question: Option<Question>,
     /// The operation's summary, or its failure.
     pub result: Result<Summary>,
+    /// The number of times that a secret output may still be shown, or `None` if the output has no secret.
+    pub(super) views_left: Option<Mutex<u32>>,
 }
 
 impl Outcome {
+    /// Lets one more page show a secret output. Each submission of the form does this, because after a double click the
+    /// browser discards the page that follows the first one.
+    pub(super) fn allow_view(&self) {
+        if let Some(views_left) = &self.views_left {
+            *views_left.lock() += 1;
+        }
+    }
+
+    /// Returns whether a page may show the output. For a secret output, this uses up one view.
+    pub fn take_view(&self) -> bool {
+        let Some(views_left) = &self.views_left else { return true };
+        let mut views_left = views_left.lock();
+        let has_view = *views_left > 0;
+        *views_left = views_left.saturating_sub(1);
+        has_view
+    }
+
     /// Returns whether the operation has certainly changed nothing, so that the same form may be submitted again.
     pub fn had_no_effect(&self) -> bool {
         self.result.as_ref().is_err_and(|failure| failure.happened == Happened::No)
@@ -110,7 +129,7 @@ impl Action {
             let result = result.map_err(|failure| self.name_fields_in(failure));
             let messages = std::mem::take(&mut *browser.messages.lock());
             let question = browser.question.lock().take();
-            Outcome { line, messages, question, result }
+            Outcome { line, messages, question, result, views_left: self.shows_secret.then(Mutex::default) }
         }
     }
 }

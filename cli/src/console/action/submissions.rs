@@ -91,7 +91,9 @@ mod tests {
         let submit = async |key: &str, result: Result<Summary>| {
             let start = || {
                 runs.set(runs.get() + 1);
-                async { Outcome { line: String::new(), messages: Vec::new(), question: None, result } }
+                async {
+                    Outcome { line: String::new(), messages: Vec::new(), question: None, result, views_left: None }
+                }
             };
             submissions.run_once(key, start).await.map(|outcome| outcome.result.is_ok())
         };

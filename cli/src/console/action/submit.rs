@@ -116,6 +116,7 @@ async fn submit_form(Extension(actions): Extension<Actions>, page: Page, request
         (Err(failure), None) if outcome.had_no_effect() => offer_again(form, failure, &outcome).await,
         // After a failure that may have had an effect, the user must look before submitting a new form.
         (result, None) => {
+            outcome.allow_view();
             let next = form.action.next.filter(|_| result.is_ok()).map_or(form.back, |next| next(&form.values));
             let separator = if next.contains('?') { '&' } else { '?' };
             Redirect::to(&format!("{}/{next}{separator}{RESULT_KEY_PARAMETER}={key}", console.guard.root()))
@@ -182,7 +183,7 @@ impl<'a> Submission<'a> {
         let [token, id, typed_name, back] =
             [TOKEN_FIELD, ID_FIELD, CONFIRMATION_FIELD, BACK_FIELD].map(|name| values.texts.remove(name));
         let back = back.filter(|back| is_console_link(back)).unwrap_or_else(|| "overview".into());
-        let form = Form { action, page, values, back };
+        let form = Form { action, page, values, back, is_permitted: true };
         Ok(Self { form, token: token.unwrap_or_default(), id: id.unwrap_or_default(), typed_name })
     }
 }

@@ -10,7 +10,7 @@ use crate::base::exit::Result;
 use crate::base::output::{bytes, count, thousands};
 use crate::base::time::format_duration;
 use crate::console::action::{Action, Effect, Field, Values};
-use crate::console::page::{Page, View};
+use crate::console::page::{Page, Permission, View};
 use crate::console::route::{Routes, page_handler};
 use crate::console::ui::{self, Tone};
 use crate::operations::cluster::node::{self, Change};
@@ -29,6 +29,7 @@ const DRAIN: Action = Action {
     help: "Moves the node's leaderships to the other nodes, so that it can be stopped without a pause for clients.",
     words: &["node", "drain"],
     fields: &[NODE_FIELD],
+    needs: Some(Permission::ClusterAdmin),
     ..Action::with_run(|cx, values| Box::pin(change_node_and_wait(cx, values, Change::Drain)))
 };
 const UNDRAIN: Action = Action {
@@ -37,6 +38,7 @@ const UNDRAIN: Action = Action {
     help: "Lets a drained node lead again, once it has caught up.",
     words: &["node", "undrain"],
     fields: &[NODE_FIELD],
+    needs: Some(Permission::ClusterAdmin),
     ..Action::with_run(|cx, values| Box::pin(change_node_and_wait(cx, values, Change::Undrain)))
 };
 const REPLACE: Action = Action {
@@ -47,6 +49,7 @@ const REPLACE: Action = Action {
     words: &["node", "replace", "--no-wait"],
     fields: &[NODE_FIELD, Field::option("with", "New node").required(true).example("n4")],
     effect: Effect::Destroys,
+    needs: Some(Permission::ClusterAdmin),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {
             let old = values.required("node", str::parse::<String>)?;
@@ -61,6 +64,7 @@ const VERIFY_REPLICAS: Action = Action {
     help: "Checks that all nodes hold the same data.",
     words: &["verify"],
     effect: Effect::Reads,
+    needs: Some(Permission::ClusterAdmin),
     ..Action::with_run(|cx, _| Box::pin(async move { Ok(verify::summary(&verify::compare(cx).await?)) }))
 };
 
@@ -77,7 +81,8 @@ async fn change_node_and_wait(cx: &Context, values: &Values, change: Change<'sta
     Ok(node::wait(cx, recorded.node).await?.summary())
 }
 
-async fn nodes_page(page: Page) -> Result<View> {
+async fn nodes_page(mut page: Page) -> Result<View> {
+    page.recall_cluster_role();
     let monitor = &page.console.monitor;
     let activity = monitor.activity();
     let body = html! {

@@ -12,7 +12,9 @@ use crate::console::action::{Action, Effect, Field, Form, Question, RunFn, Value
 use crate::console::page::Page;
 use crate::console::pages::rooms::{SUBJECT, make_position_absolute, room_tab_link};
 use crate::operations::consumers::settings::{self, PutConsumer};
-use crate::operations::consumers::{ConsumerSelection, OnRoomChanged, control, dead, of_owner};
+use crate::operations::consumers::{
+    Change, ChangedConsumer, ConsumerSelection, OnRoomChanged, control, dead, of_owner,
+};
 use crate::operations::{Context, Summary, place};
 
 const NAME: Field = Field::argument("name", "Name");
@@ -279,7 +281,7 @@ async fn run_in_rooms(
 ) -> Result<Summary> {
     let lines = RefCell::new(Vec::new());
     let each: OnRoomChanged<'_> = &|changed| {
-        lines.borrow_mut().push(changed.line());
+        lines.borrow_mut().push(describe_change(values.get(NAME.name), &changed));
         Ok(())
     };
     let ended = operation(&parse_consumer_selection(cx, values)?, each).await;
@@ -288,8 +290,24 @@ async fn run_in_rooms(
     Ok(Summary { lines, ..Summary::default() })
 }
 
+/// Describes the result for the consumer `name` in one room, as a sentence.
+fn describe_change(name: &str, changed: &ChangedConsumer<'_>) -> String {
+    let result = match changed.change {
+        Change::Put { created: true, .. } => "was created".into(),
+        Change::Put { has_settings: true, .. } => "has the new settings".into(),
+        Change::Put { .. } => "is unchanged".into(),
+        Change::Reset { consumer, from, .. } => format!("was moved from sequence {from} to {}", consumer.next_sequence),
+        Change::Paused(_) => "is paused".into(),
+        Change::Resumed(_) => "delivers again".into(),
+        Change::Retried(number) => format!("will deliver {} again", count(number, "dead letter")),
+        Change::Hastened(number) => format!("will retry {} now", count(number, "waiting message")),
+        Change::Moved(number, to) => format!("has moved {} to room {to}", count(number, "dead letter")),
+        Change::Dropped(number) => format!("has dropped {}", count(number, "dead letter")),
+    };
+    format!("consumer {name} of room {} {result}", changed.subject)
+}
+
 async fn put_consumer(cx: &Context, values: &Values) -> Result<Summary> {
-    let users = |text: &str| text.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>();
     let input = PutConsumer {
         from: values.optional("from", parse::start_at)?,
         ack_wait: values.optional(ACK_WAIT.name, parse::positive_duration)?,
@@ -298,16 +316,25 @@ async fn put_consumer(cx: &Context, values: &Values) -> Result<Summary> {
         retry: values.optional(RETRY_DELAY.name, parse::positive_duration)?,
         rate: values.optional(DELIVERY_RATE.name, parse::delivery_rate)?,
         key: values.optional("key", str::parse)?,
-        share: values.optional(SHARE_WITH.name, users)?,
+        share: values.optional(SHARE_WITH.name, parse::list_of(str::parse))?,
         unshare: values.flag("unshare"),
     };
     run_in_rooms(cx, values, async |selection, each| settings::put(cx, selection, &input, each).await).await
 }
 
-/// Creates the form of `action`, with its room, name and owner fixed to those of `consumer`.
+/// Creates the form of `action`, with its room, name and owner fixed to those of `consumer`. It is offered only if the
+/// user may take the action.
 pub fn consumer_form<'a>(action: &'static Action, page: &'a Page, consumer: &Consumer) -> Form<'a> {
     let form = action.form_for(page).with("subject", &consumer.subject).with("name", &consumer.name);
-    form.with("owner", owner_unless_self(page, consumer)).with(shown::CREATED_FIELD, consumer.created_ms)
+    let form = form.with("owner", owner_unless_self(page, consumer)).with(shown::CREATED_FIELD, consumer.created_ms);
+    if page.may_manage_object_of(&consumer.user) {
+        return form;
+    }
+
+    // A user with whom the consumer is shared may neither move, pause, share nor remove it.
+    let is_shared = consumer.shared_with.iter().any(|user| user == page.client().identity().handle.as_str());
+    let manages = [PAUSE.name, RESUME.name, REWIND.name, REMOVE.name].contains(&action.name);
+    form.with(SHARE_WITH.name, "").with("unshare", "").only_if(is_shared && !manages)
 }
 
 /// Returns the consumer's owner, or an empty string if the signed-in user owns the consumer.

@@ -84,6 +84,7 @@ pub const ERASE: Action = Action {
     words: &["room", "erase"],
     fields: &[SUBJECT, Field::argument("sequence", "Sequence")],
     effect: Effect::Destroys,
+    needs: Some(Permission::Manage),
     next: Some(|values| format!("rooms/{}/messages", values.get("subject"))),
     ..Action::with_run(|cx, values| {
         Box::pin(async move {

@@ -37,6 +37,7 @@ pub const INVITE: Action = Action {
     ],
     next: Some(|_| "invitations".into()),
     shows_bodies: true,
+    shows_secret: true,
     ..Action::with_run(|cx, values| {
         Box::pin(async move { Ok(invitation::invite(cx, parse_invite(values)?).await?.summary()) })
     })

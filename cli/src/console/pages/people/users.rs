@@ -29,6 +29,7 @@ pub const NEW_SERVICE: Action = Action {
     words: &["service", "new", "--out", "-"],
     fields: &[Field::argument("name", "Name").example("billing"), ROOMS],
     shows_bodies: true,
+    shows_secret: true,
     ..Action::with_run(|cx, values| Box::pin(create_service(cx, values)))
 };
 

@@ -94,7 +94,8 @@ pub async fn put_key(cx: &Context, values: &Values, revision: u64) -> Result<Sum
     let name = put.name.clone();
     let stored = keys::put(StateSource::Direct(&cx.client, &subject), put).await;
     let stored = stored.map_err(|refused| explain_conflict(refused.into(), &name, revision))?;
-    Ok(stored.warning("the time to live `keep`").into_iter().fold(stored.summary(), Summary::warn))
+    let summary = Summary::line(format!("stored key {name:?} as revision {}", stored.revision));
+    Ok(stored.warning("the time to live `keep`").into_iter().fold(summary, Summary::warn))
 }
 
 /// Rewords the failure of a write that expected the key `name` at `revision`, if the key has another one.
@@ -132,7 +133,11 @@ async fn delete_key(cx: &Context, values: &Values) -> Result<Summary> {
     let subject = subject_of(values)?;
     let name = values.required("key", parse::state_name(StateKind::Key))?;
     let conditions = Conditions { if_revision: Some(values.required("if-revision", parse::number)?), fence: None };
-    Ok(keys::delete(StateSource::Direct(&cx.client, &subject), &name, conditions).await?.summary())
+    let deleted = keys::delete(StateSource::Direct(&cx.client, &subject), &name, conditions).await?;
+    Ok(Summary::line(match deleted.revision {
+        0 => format!("room {subject} had no key {name:?}"),
+        _ => format!("deleted key {name:?} of room {subject}"),
+    }))
 }
 
 /// Returns the URL of the page of the key `name` in the room `subject`.

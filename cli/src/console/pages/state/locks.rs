@@ -32,6 +32,7 @@ pub async fn locks_page(page: Page) -> Result<View> {
     let rows = html! {
         @for lock in &listing.entries {
             @let form = BREAK.form_for(&page).with("lock", format!("{subject}/{}", lock.name));
+            @let form = form.only_if(page.may_manage_object_of(&lock.user));
             tr {
                 td.name.mono { (ui::text(&lock.name)) }
                 td { (ui::text(&lock.user)) }
