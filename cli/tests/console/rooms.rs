@@ -156,13 +156,13 @@ fn buttons_for_nodes_consumers_locks_and_erasing_follow_the_rights() {
     let of_bob = Console::start(&node, &["--profile", "bob"]);
     until("the lock is held", || of_bob.page("rooms/team/locks").contains(">deploy<").then_some(()));
     let is_offered = |page: &str, action: &str| of_bob.page(page).contains(&format!("\"do/{action}?"));
-    let shared = "rooms/team/consumers/shared";
+    let shared = "rooms/team/consumers/shared?owner=alice";
     let managing = [
         (shared, "consumer-pause"),
         (shared, "consumer-reset"),
         (shared, "consumer-remove"),
         ("rooms/team/locks", "lock-break"),
-        ("rooms/team/messages/1", "message-erase"),
+        ("rooms/team/messages/2", "message-erase"),
     ];
 
     assert!(is_offered(shared, "consumer-change") && is_offered("rooms/team/consumers/own", "consumer-remove"));
