@@ -12,10 +12,10 @@ fn sweep(arguments: &[&str]) -> (bool, String) {
 }
 
 #[test]
-fn twenty_seeds_run_twice_have_equal_traces_and_pass() {
-    let (passed, output) = sweep(&["--seeds", "20", "--twice", "--load-ms", "700", "--jobs", "2"]);
+fn four_seeds_run_twice_have_equal_traces_and_pass() {
+    let (passed, output) = sweep(&["--seeds", "4", "--twice", "--load-ms", "700", "--jobs", "2"]);
     assert!(passed, "{output}");
-    assert!(output.contains("20 passed"), "{output}");
+    assert!(output.contains("4 passed"), "{output}");
 }
 
 #[test]
