@@ -1,4 +1,4 @@
-//! A minute of walks, and the routes that once failed.
+//! Enough walks to call every RPC, and the routes that once failed. `.ci/full walks` runs many more.
 
 use std::process::Command;
 
@@ -12,8 +12,8 @@ fn walk(arguments: &[&str]) -> String {
 
 #[test]
 fn walks_pass_and_call_every_rpc_that_is_not_exempt() {
-    let summary = walk(&["--seeds", "150"]);
-    assert!(summary.contains("150 passed"), "{summary}");
+    let summary = walk(&["--seeds", "50"]);
+    assert!(summary.contains("50 passed"), "{summary}");
     assert!(summary.contains("RPCs missed (0)"), "draw these RPCs, or exempt them with a reason: {summary}");
     assert!(summary.contains("messages in runs: "), "{summary}");
     assert!(!summary.contains("in runs: 0 sent") && !summary.contains(" 0 altered by nodes"), "{summary}");
@@ -21,7 +21,7 @@ fn walks_pass_and_call_every_rpc_that_is_not_exempt() {
 
 #[test]
 fn a_seed_replays_to_the_last_event() {
-    for seed in ["1", "2", "3", "4", "5"] {
+    for seed in ["1", "2", "3"] {
         assert_eq!(walk(&["--seed", seed]), walk(&["--seed", seed]));
     }
 }
