@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use unibus_client::testing::DevNode;
 
-use crate::check::{Checked, TIMEOUT, require};
+use crate::check::{Checked, Failure, TIMEOUT, eventually, require};
 use crate::dev::Dev;
 use crate::line::Line;
 
@@ -140,6 +140,15 @@ impl Cluster {
         let mut command = isolated(self.bin.join("unibusctl"), &user.home);
         command.envs(user.bundle.iter().map(|bundle| ("UNIBUS_CREDENTIALS", bundle)));
         output(command, &format!("unibusctl as {}", user.name), arguments).await
+    }
+
+    /// Revokes a user, and waits until every node has confirmed that. An election in any shard delays its confirmation.
+    pub async fn revoke(&self, name: &str) -> Checked {
+        let is_confirmed = async || match self.ctl(&self.admin, &format!("user revoke {name} --yes")).await {
+            Err(Failure(reason)) if reason.contains("not every node has confirmed") => Ok(false),
+            result => result.map(|_| true),
+        };
+        eventually(&format!("every node has confirmed that {name} is revoked"), is_confirmed).await
     }
 
     /// Runs `unibusctl` with `--json`, and returns its only object.

@@ -129,7 +129,7 @@ pub async fn revocation(sdk: &Sdk<'_>) -> Checked {
     live.item("message").await?;
     worker.item("job").await?;
 
-    sdk.cluster.ctl(&sdk.cluster.admin, &format!("user revoke {} --yes", user.name)).await?;
+    sdk.cluster.revoke(&user.name).await?;
 
     let codes = ["FORBIDDEN", "UNAUTHENTICATED"];
     live.end().await?.error(&codes)?;

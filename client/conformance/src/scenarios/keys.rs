@@ -199,7 +199,7 @@ pub async fn pending_key(trial: &Trial<'_>) -> Checked {
         let invitation = cluster.ctl(&cluster.admin, &format!("user invite {} --room {room}", user.name)).await?;
         std::fs::write(user.home.join("invitation"), invitation)?;
         cluster.ctl(&user, "join invitation").await?;
-        cluster.ctl(&cluster.admin, &format!("user revoke {} --yes", user.name)).await?;
+        cluster.revoke(&user.name).await?;
         invited.push((sdk, user));
     }
     cluster.ctl(&cluster.admin, &format!("kv put {room} token secret")).await?;

@@ -65,7 +65,7 @@ impl Rooms {
 
     /// Begins the work, after the backup.
     pub async fn begin(&self, sdk: &Sdk<'_>, driver: &Driver) -> Checked<Unfinished> {
-        sdk.cluster.ctl(&sdk.cluster.admin, &format!("user revoke {} --yes", self.calls.leaver)).await?;
+        sdk.cluster.revoke(&self.calls.leaver).await?;
         ask(driver, &self.calls.room, "before the restore").await?;
 
         let path = sdk.dir.join("paused");
