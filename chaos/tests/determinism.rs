@@ -28,6 +28,7 @@ fn a_restarted_leader_never_reuses_a_log_position() {
 
 /// Runs every plan that `sim --shrink` has written, one on each core.
 #[test]
+#[ignore = "slow; `.ci/full seeds` runs it"]
 fn plans_that_once_broke_a_promise_keep_all() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/regressions");
     let plans = Mutex::new(std::fs::read_dir(dir).expect("it is there"));
