@@ -33,7 +33,7 @@ use crate::suite::Trial;
 /// The runs that include a scenario.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Tier {
-    /// Every run, and so the gate. Each feature has one or two such scenarios.
+    /// Every run, and so the gate. These scenarios cover ordinary use, without faults of nodes.
     Quick,
     /// A run with `--full`.
     Full,
