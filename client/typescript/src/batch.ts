@@ -109,7 +109,7 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
 
   /** The jobs that are not settled yet. */
   get open(): readonly Job[] {
-    return [...this.#open.keys()];
+    return this.#loops.watch([...this.#open.keys()]);
   }
 
   /** Acknowledges jobs. */
@@ -143,8 +143,8 @@ export class Batch implements Iterable<Job>, AsyncDisposable {
    * Calls the handler, unless the batch is empty, and settles the jobs that it leaves open as a worker would: they are
    * acknowledged if it returns. If it throws, they are retried or given up, and the error is thrown again.
    *
-   * If the handler leaves a `for...of` loop over the jobs early, the job at which it has left and those behind it are
-   * retried instead. Destructuring, as in `[first] = jobs`, is such a loop.
+   * If the handler leaves a `for...of` loop over `jobs`, the batch or `open` early, the job at which it has left and
+   * those behind it are retried instead. Destructuring, as in `[first] = jobs`, is such a loop.
    */
   async process(handler: (jobs: readonly Job[]) => unknown): Promise<void> {
     callable("handler", handler);

@@ -35,13 +35,13 @@ check("a batch settles each job once, and the error of its handler decides on th
 });
 
 check("a loop that is left early has its job and the later ones retried", async () => {
-  for (const way of ["jobs", "batch", "entries"] as const) {
+  for (const way of ["jobs", "batch", "entries", "open"] as const) {
     const consumer = (await roomWith("done", "left", "unseen")).consumer("w", { retry: 10 });
     const batch = await consumer.fetch(10, { wait: TIMEOUT_MS });
 
     await batch.process((jobs) => {
       assert.equal([...jobs].length, 3);
-      for (const item of { jobs, batch, entries: jobs.entries() }[way]) {
+      for (const item of { jobs, batch, entries: jobs.entries(), open: batch.open }[way]) {
         if ((Array.isArray(item) ? item[1] : item).text === "left") {
           break;
         }
@@ -50,7 +50,7 @@ check("a loop that is left early has its job and the later ones retried", async 
 
     const left: string[] = [];
     await consumer.run((job) => left.push(job.text), { untilEmpty: true });
-    assert.deepEqual(left.sort(), ["left", "unseen"]);
+    assert.deepEqual(left.sort(), ["left", "unseen"], way);
   }
 });
 
