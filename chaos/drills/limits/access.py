@@ -2,10 +2,12 @@
 
 import os
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
-from rpc import User, message, now_ms, of_encoded_size, sha256, unknown_field
-from stage import Stage
+from outcomes import Refused
+from rpc import Device, PrivateKey, User, message, now_ms, of_encoded_size, public, sha256, unknown_field
+from stage import WITHOUT_ROOT, Stage
 from trials import Add, fills, refuses, unreached
 
 # The size of a record that `own_entries` appends. It divides the limit.
@@ -56,10 +58,58 @@ def own_entries(stage: Stage) -> Add:
     return add
 
 
-for limit in ("CERTIFICATE_LINKS_MAX", "CERTIFICATE_PATHS_MAX", "CERTIFICATE_FILTERS_MAX"):
-    unreached(
-        limit,
-        "only versions 0.3 and 0.4 issue certificates",
-        "raft-store/machine/tests/machine/certificates.rs",
-        "paths_get_the_verdicts_of_the_shared_vectors",
+def certify(issuer: User, holder: User, root: User, filters: int) -> dict[str, Any]:
+    """Returns a link in which `issuer` certifies `holder` as an admin, as versions 0.3 and 0.4 do."""
+    certificate = message(
+        "UserCertificate",
+        user=holder.name,
+        key_fingerprint=sha256(public(holder.key)),
+        is_admin=True,
+        creates=[f"f{number}" for number in range(filters)],
+        root=sha256(public(root.key)),
+        created_ms=now_ms(),
     )
+    return {"certificate": issuer.sign("user-certificate", certificate, issuer.device.key), "issuer": issuer.actor}
+
+
+def begin_log_as_certified_admin(stage: Stage, links: int = 1, filters: int = 0) -> None:
+    """Sends the first entry of the access log after an upgrade. Its seal has the path from the admin to the root."""
+    admin = stage.admin
+    issuers = [User(stage.node, stage.new_name(), PrivateKey.generate(), Device()) for _ in range(links)]
+    root = issuers[-1]
+    path = [certify(issuer, holder, root, filters) for holder, issuer in pairwise([admin, *issuers])]
+    admins = [{"user": {"name": user.name, "user_key": public(user.key), "is_admin": True}} for user in (root, admin)]
+    changes = [*admins, {"root": {"user": root.name}}]
+    entry = message(
+        "AccessEntry", created_ms=now_ms(), signer=admin.name, signer_device=admin.device.id, changes=changes
+    )
+
+    def seal_with_path(seal: Callable[[Any], Any]) -> Any:
+        record = seal(entry)
+        record.seal.path.CopyFrom(message("CertificatePath", links=path))
+        return record
+
+    try:
+        append(admin, seal_with_path)
+    except Refused as refusal:
+        # The node compares the roots once it has verified the path. Only a cluster of 0.3 or 0.4 has a root to match.
+        if "another root than the cluster's certificates" not in str(refusal):
+            raise
+
+
+@refuses("CERTIFICATE_LINKS_MAX", "8 links", WITHOUT_ROOT)
+def certificate_links(stage: Stage, count: int) -> None:
+    begin_log_as_certified_admin(stage, links=count)
+
+
+@refuses("CERTIFICATE_FILTERS_MAX", "64 filters", WITHOUT_ROOT)
+def certificate_filters(stage: Stage, count: int) -> None:
+    begin_log_as_certified_admin(stage, filters=count)
+
+
+unreached(
+    "CERTIFICATE_PATHS_MAX",
+    "only versions 0.3 and 0.4 store certificates, and no request carries more than one path for a key",
+    "raft-store/machine/tests/machine/certificates.rs",
+    "paths_get_the_verdicts_of_the_shared_vectors",
+)

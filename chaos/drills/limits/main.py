@@ -20,6 +20,7 @@ SUBJECTS = (
     "state",
     "connections",
     "files",
+    "backups",
     "front_ends",
     "memory",
 )

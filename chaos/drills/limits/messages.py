@@ -6,7 +6,7 @@ from typing import Any
 from outcomes import Refused
 from page import KIB, MIB, value
 from rpc import batches, message, now_ms, shares, unknown_field
-from stage import Stage
+from stage import WITHOUT_ROOT, Stage
 from state import write
 from trials import Add, cuts, fills, refuses, unreached
 
@@ -165,9 +165,23 @@ for budget in ("IN_FLIGHT_BYTES_MAX", "COMMAND_BYTES_IN_FLIGHT_MAX"):
         "p12_a_budget_refuses_beyond_its_bound_and_recovers",
     )
 
-unreached(
-    "ERASING_MAX",
-    "the node wipes erased messages while more are erased, so no client can make an exact number wait",
-    "raft-store/machine/tests/machine/deletion.rs",
-    "erases_beyond_the_limit_wait_for_the_wipe",
-)
+
+@fills("ERASING_MAX", "1000 erased messages", WITHOUT_ROOT)
+def pending_erasures(stage: Stage) -> Add:
+    """Erases messages while their wipe cannot end. At the lowest rate of compaction, the wipe needs over eight minutes to
+    copy the 32 MiB that remain in their segment."""
+    stage.environment["UNIBUS_NODE_STORE_COMPACTION_BYTES_PER_SECOND"] = str(64 * KIB)
+    room = stage.admin.call("CreateRoom", **stage.admin.new_room("erased")).room.room_id
+    for _ in range(32):
+        stage.admin.publish(room, [{"body": os.urandom(MIB)}])
+    # The refusal has this reason.
+    stage.admin.retried_reasons.remove("OVERLOADED")
+
+    def add(numbers: range) -> None:
+        for count in shares(len(numbers), value("BATCH_MESSAGES_MAX")):
+            stage.admin.publish(room, [{"body": b"erased"}] * count)
+        head = stage.admin.call("GetRoom", room={"room_id": room}).room.head
+        sequences = range(head - len(numbers) + 1, head + 1)
+        stage.admin.call_each("EraseMessage", ({"room": {"room_id": room}, "sequence": at} for at in sequences))
+
+    return add

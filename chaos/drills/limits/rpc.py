@@ -7,7 +7,7 @@ import os
 import re
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
@@ -41,6 +41,8 @@ REFUSALS = {
     "ALREADY_EXISTS",
     "ABORTED",
 }
+# The number of a field that no message has.
+UNKNOWN_FIELD = 2047
 # A node shows encrypted rooms only to clients of the current level.
 CLIENT_LEVEL = int(re.findall(r"const FEATURE_LEVEL: u32 = (\d+)", (ROOT / "proto/src/feature.rs").read_text())[0])
 
@@ -74,7 +76,7 @@ def unknown_field(size: int) -> bytes:
     """Returns `size` bytes that a node skips, as it would a field of a later version."""
     # The key takes two bytes.
     length = size - 2 - len(varint(size))
-    return encode_field(2047, bytes(length))
+    return encode_field(UNKNOWN_FIELD, bytes(length))
 
 
 def of_encoded_size(size: int, build: Callable[[int], Any]) -> Any:
@@ -113,6 +115,15 @@ def outcome_of(error: Any) -> Exception:
     return Refused(text) if details_of(error) and is_refusal else Failed(text)
 
 
+def after_first_answer(answers: Any) -> Any:
+    """Waits for the first answer of a stream, and returns the stream."""
+    try:
+        next(answers)
+    except grpc.RpcError as error:
+        raise outcome_of(error) from None
+    return answers
+
+
 class Node:
     def __init__(self, closing: ExitStack, address: str, ca: Path) -> None:
         self.address = address
@@ -144,6 +155,7 @@ class User:
         self.key = key
         self.device = device
         self.authorization = ""
+        self.retried_reasons = set(TRANSIENT_REASONS)
         self.cluster_id = self.call("Challenge").cluster_id
         self.actor = {"user_key": public(key), "bundle": self.bundle(device)}
 
@@ -261,7 +273,7 @@ class User:
                     return next(self._prepare("unary_stream", method)(request, **self._options()), None)
                 return self._prepare("unary_unary", method)(request, **self._options())
             except grpc.RpcError as error:
-                if not has_reason(error, *TRANSIENT_REASONS) or time.monotonic() > deadline:
+                if not has_reason(error, *self.retried_reasons) or time.monotonic() > deadline:
                     raise outcome_of(error) from None
                 time.sleep(0.1)
 
@@ -272,7 +284,7 @@ class User:
 
         def finish(request: bytes, future: Any) -> Any:
             if error := future.exception():
-                if has_reason(error, *TRANSIENT_REASONS):
+                if has_reason(error, *self.retried_reasons):
                     return self.call_encoded(method, request)
                 raise outcome_of(error)
             return future.result()
@@ -287,11 +299,11 @@ class User:
     def subscribe(self, **fields: Any) -> Any:
         """Returns a subscription that has given its first answer. It lasts for as long as the caller keeps it."""
         answers = self._prepare("unary_stream", "Subscribe")(self._encode("Subscribe", fields), **self._options(None))
-        try:
-            next(answers)
-        except grpc.RpcError as error:
-            raise outcome_of(error) from None
-        return answers
+        return after_first_answer(answers)
+
+    def open_stream(self, method: str, requests: Iterator[bytes]) -> Any:
+        """Like `subscribe`, for a method that takes a stream of encoded requests."""
+        return after_first_answer(self._prepare("stream_stream", method)(requests, **self._options(None)))
 
     def _encode(self, method: str, fields: dict[str, Any]) -> bytes:
         return bytes(message(METHODS[method].input_type.name, **fields).SerializeToString())
