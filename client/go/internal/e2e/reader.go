@@ -38,12 +38,11 @@ const (
 )
 
 const (
-	// An admin shares the history right after adding a member, which takes a few round trips. A reader waits this long
-	// for it, once for each membership, and looks for it at this interval.
-	historyWait     = 5 * time.Second
+	// A member waits for the keys of shared history until the join is this old. The admin uploads them after the join,
+	// and a reader cannot tell a slow upload from one that will never come. The wait holds up the reader's other rooms,
+	// so it stays well below the 30 s that a call or a job may take by default.
+	historyWaitMs   = 20_000
 	historyInterval = 100 * time.Millisecond
-	// A membership counts as new up to this age: the wait, and ten seconds for clocks that differ.
-	newMemberMs = 15_000
 )
 
 // UnverifiedHeader marks the message of a guest whose user key has ended, or is neither known nor certified.
@@ -545,13 +544,20 @@ func (r *Reader) awaitsHistory(ctx context.Context, room *readRoom, e Entry, sea
 
 	member := known.current(own)
 	joined := known.events[known.heights[member.membership]]
-	ageMs := max(nowMs(), joined.createdMs) - min(nowMs(), joined.createdMs)
-	if member.role == noRole || e.place() > joined.sequence || ageMs > newMemberMs {
+	// An admin hands over keys only if the room shares its history at the time of the join.
+	if member.role == noRole || e.place() > joined.sequence || !known.sharesHistoryAt(joined.sequence) {
+		return false, nil
+	}
+
+	// The join is dated by its signer's clock. A date in the future must not lengthen the wait.
+	now := nowMs()
+	ageMs := max(now, joined.createdMs) - min(now, joined.createdMs)
+	if ageMs > historyWaitMs {
 		return false, nil
 	}
 	if room.awaited != member.membership {
 		room.awaited = member.membership
-		room.awaitedUntil = time.Now().Add(historyWait)
+		room.awaitedUntil = time.Now().Add(time.Duration(historyWaitMs-ageMs) * time.Millisecond)
 	}
 	return time.Now().Before(room.awaitedUntil), nil
 }

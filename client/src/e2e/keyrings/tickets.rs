@@ -22,13 +22,11 @@ use crate::{Error, Received, RoomKey};
 const CACHED_KEYRINGS_MAX: usize = 1_024;
 /// The minimum time before a keyring that could not be opened is fetched again.
 const KEYRING_REFETCH_DELAY: Duration = Duration::from_secs(1);
-/// The time for which a new member waits for the keys of a room's shared history, once per membership. The admin shares
-/// them right after adding the member, which takes a few round trips.
-const SHARED_HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time after joining a room until which a member waits for the keys of its shared history. The admin uploads them
+/// after the join, and a reader cannot tell a slow upload from one that will never come. The wait holds up the reader's
+/// other rooms, so it stays well below the 30 s that a call or a job may take by default.
+const SHARED_HISTORY_TIMEOUT: Duration = Duration::from_secs(20);
 const HISTORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time in milliseconds after joining a room during which a user counts as a new member, and so waits for the keys
-/// of earlier messages. It is [`SHARED_HISTORY_TIMEOUT`] plus ten seconds for clock skew.
-const NEW_MEMBER_AGE_MAX_MS: u64 = 15_000;
 
 /// The keyrings that one reader has opened, with which it decrypts session keys and a room's state.
 pub(crate) struct KeyringReader {
@@ -47,6 +45,20 @@ fn insert_bounded<T>(map: &mut BTreeMap<[u8; 32], T>, id: [u8; 32], value: T) {
         map.pop_first();
     }
     map.insert(id, value);
+}
+
+/// Returns the sequence of `user`'s join, and how much longer the user waits for the keyring of the message at
+/// `sequence`. Returns `None` if no admin is expected to be sharing that keyring at the wall time `now_ms`.
+pub(crate) fn shared_history_wait(roster: &Roster, user: &str, sequence: u64, now_ms: u64) -> Option<(u64, Duration)> {
+    let (since, joined_ms) = roster.latest_join_of(user)?;
+    // An admin hands over keys only if the room shares its history at the time of the join.
+    if sequence > since || !roster.shares_history_at(sequence) || !roster.shares_history_at(since) {
+        return None;
+    }
+
+    // The join is dated by its signer's clock. A date in the future must not lengthen the wait.
+    let age = Duration::from_millis(now_ms.abs_diff(joined_ms));
+    Some((since, SHARED_HISTORY_TIMEOUT.checked_sub(age)?))
 }
 
 impl KeyringReader {
@@ -98,16 +110,15 @@ impl KeyringReader {
             verifier.read_roster(rooms, room).await?;
         }
 
-        let Some((since, joined_ms)) = rooms.roster(room).and_then(|roster| roster.latest_join_of(own)) else {
+        let Some(roster) = rooms.roster(room) else { return Ok(false) };
+        let platform = &client.core.platform;
+        let Some((since, remaining)) = shared_history_wait(roster, own, message.sequence.0, platform.wall_ms()) else {
             return Ok(false);
         };
-        let platform = &client.core.platform;
-        if message.sequence.0 > since || platform.wall_ms().abs_diff(joined_ms) > NEW_MEMBER_AGE_MAX_MS {
-            return Ok(false);
-        }
+        // The deadline is monotonic and set once per membership, so a wall clock that steps back cannot move it.
         let wait = self.shared_history_deadlines.entry(room).or_default();
         if wait.0 != since {
-            *wait = (since, platform.now() + SHARED_HISTORY_TIMEOUT);
+            *wait = (since, platform.now() + remaining);
         }
         Ok(platform.now() < wait.1)
     }

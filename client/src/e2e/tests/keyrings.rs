@@ -1,15 +1,18 @@
 //! Keyrings, wraps and tickets, without nodes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use unibus_host::files::Identity;
 use unibus_proto::id::Handle;
 use unibus_proto::signed::stand_in_device;
-use unibus_proto::v1::{KeyringTerms, Mail, StoredKeyring};
+use unibus_proto::v1::{KeyringTerms, Mail, RoomPolicy, RoomRole, RosterOp, StoredKeyring};
 use unibus_trust::{ReaderKey, VerifiedDevices};
 
-use super::{CLUSTER, NOW, ROOM, Scene, identity};
+use super::{CLUSTER, Events, NOW, ROOM, Scene, identity};
 use crate::e2e::Refusal;
 use crate::e2e::keyrings::keyring::{Keyring, KeyringWrapper, LockedKeyring};
+use crate::e2e::keyrings::tickets::shared_history_wait;
 use crate::e2e::letters::olm::OlmAccount;
 use crate::e2e::messages::outbound::OutboundSession;
 use crate::key_store::KeyStore;
@@ -137,4 +140,43 @@ fn a_ticket_opens_only_for_the_session_that_its_writer_certified() {
     for session in [bobs, of_later_epoch, of_other_roster] {
         assert_eq!(open(&session, &session.id()), Err(Refusal::BadCert));
     }
+}
+
+fn set_history_sharing(events: &mut Events, share_history: bool) {
+    events.push(&identity("alice"), |event| {
+        event.set_op(RosterOp::Policy);
+        event.policy = Some(RoomPolicy { encrypt: true, persist: true, share_history, ..RoomPolicy::default() });
+    });
+}
+
+#[test]
+fn a_new_member_waits_for_shared_history_until_the_join_is_twenty_seconds_old() {
+    let alice = identity("alice");
+    let mut events = Events::of(&alice);
+    set_history_sharing(&mut events, true);
+    events.add(&alice, &identity("bob"), RoomRole::Member);
+    let roster = events.roster().expect("signed");
+    let wait = |sequence, now_ms| shared_history_wait(&roster, "bob", sequence, now_ms).map(|(_, wait)| wait);
+
+    // Sharing begins at sequence 2, and Bob joins at 4.
+    assert_eq!(wait(3, NOW), Some(Duration::from_secs(20)));
+    assert_eq!(wait(3, NOW + 18_000), Some(Duration::from_secs(2)));
+    assert_eq!(wait(3, NOW + 20_001), None);
+    assert_eq!(wait(3, NOW - 3_600_000), None, "the join is dated an hour ahead");
+    assert_eq!(wait(1, NOW), None, "the message is not shared");
+    assert_eq!(wait(5, NOW), None, "the message is not history");
+}
+
+#[test]
+fn a_member_who_joined_while_nothing_was_shared_does_not_wait_for_history() {
+    let alice = identity("alice");
+    let mut events = Events::of(&alice);
+    set_history_sharing(&mut events, true);
+    set_history_sharing(&mut events, false);
+    events.add(&alice, &identity("bob"), RoomRole::Member);
+    set_history_sharing(&mut events, true);
+    let roster = events.roster().expect("signed");
+
+    assert!(roster.shares_history_at(3));
+    assert_eq!(shared_history_wait(&roster, "bob", 3, NOW), None);
 }
