@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, stream};
 use unibus_macros::compiled_once;
 use unibus_proto::v1::StateKind;
 
+use super::resume::CONCURRENT_PUTS;
 use super::{Entry, RoomState, StateError, Unreadable, Write};
 use crate::MessageId;
 
@@ -35,6 +37,7 @@ impl RoomState {
         let user = self.inner.client.identity().handle.as_str();
 
         for kind in [StateKind::Key, StateKind::Schedule] {
+            let mut writes = Vec::new();
             for entry in self.list_of(kind, "").await?.entries {
                 let value = match entry.value() {
                     Ok(value) => value.clone(),
@@ -47,15 +50,21 @@ impl RoomState {
                     continue;
                 }
                 let may_sign = entry.user == user && entry.suspended().is_none();
-                let (write, count) = if kind == StateKind::Key {
-                    (self.prepare_key_rewrite(&entry, value), &mut resealed.keys)
+                let write = if kind == StateKind::Key {
+                    self.prepare_key_rewrite(&entry, value)
                 } else if may_sign && let Ok(write) = self.prepare_schedule_copy(&entry) {
-                    (write, &mut resealed.schedules)
+                    write
                 } else {
                     resealed.schedules_left.push(entry.name);
                     continue;
                 };
-                match write.if_revision(entry.revision).await {
+                writes.push(write.if_revision(entry.revision));
+            }
+
+            let count = if kind == StateKind::Key { &mut resealed.keys } else { &mut resealed.schedules };
+            let mut results = stream::iter(writes).map(IntoFuture::into_future).buffered(CONCURRENT_PUTS);
+            while let Some(result) = results.next().await {
+                match result {
                     Ok(_) => *count += 1,
                     // The entry has ended meanwhile, or somebody else has written it for the current members.
                     Err(StateError::ConditionFailed { .. }) => {}

@@ -12,8 +12,8 @@ use crate::{Error, ErrorCode, Handover};
 /// Maximum difference in milliseconds between the time at which a schedule is signed and the time from which it may
 /// fire. Readers tolerate the same clock skew when they verify the schedule's messages.
 pub(super) const CLOCK_SKEW_MAX_MS: u64 = 5 * 60_000;
-/// Number of schedules that are signed again at once, so that their writes share fsyncs.
-const CONCURRENT_PUTS: usize = 128;
+/// Number of entries that are written again at once, so that their writes share fsyncs.
+pub(super) const CONCURRENT_PUTS: usize = 128;
 
 #[compiled_once]
 impl RoomState {
