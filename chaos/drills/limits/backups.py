@@ -64,8 +64,7 @@ def record_in_a_folder(stage: Stage, size: int) -> None:
     stage.run("unibusctl", "backup", "verify", folder, "padded")
 
 
-# The reader of an archive stops at the limit, and then finds the record incomplete.
-@refuses("RECORD_BYTES_MAX", "256 MiB|cut off or altered", LARGE_RECORD)
+@refuses("RECORD_BYTES_MAX", "256 MiB", LARGE_RECORD)
 def record_in_an_archive(stage: Stage, size: int) -> None:
     folder = backup_folder(stage)
     archive = stage.folder / "backup.tar"

@@ -11,6 +11,7 @@ use super::{
     BackupDir, BackupError, FILES_DIR, NewFile, READ_BUFFER_BYTES, RECORD_BYTES_MAX, RECORD_SUFFIX, backup_start_ms,
     decode_record, encode_record, files_of, io_error, is_foreign_file,
 };
+use crate::input::bounded;
 use unibus_proto::file_hash::{FileHasher, FileSum};
 use unibus_proto::v1::BackupRecord;
 
@@ -175,11 +176,10 @@ impl Streamed {
         let place = entry.path().map_err(|error| stream_read_error(path, error))?.into_owned();
         let Some(file) = place.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
         if let Some(name) = file.strip_suffix(RECORD_SUFFIX) {
-            let mut bytes = Vec::new();
-            entry
-                .take(RECORD_BYTES_MAX as u64)
-                .read_to_end(&mut bytes)
-                .map_err(|error| stream_read_error(path, error))?;
+            let bytes = bounded::read_at_most(entry, RECORD_BYTES_MAX).map_err(|error| match error.kind() {
+                io::ErrorKind::FileTooLarge => io_error("read", &path.join(file))(error),
+                _ => stream_read_error(path, error),
+            })?;
             if !is_foreign_file(name, &bytes) {
                 self.records.insert(name.into(), decode_record(&path.join(file), &bytes)?);
             }
