@@ -1,4 +1,4 @@
-//! Plans as files: `sim --shrink` writes them, and `chaos/regressions/` keeps those that every test run repeats.
+//! Plans as files: `sim --shrink` writes them, and `chaos/regressions/` keeps those that `.ci/full seeds` repeats.
 
 use std::fs;
 use std::path::Path;

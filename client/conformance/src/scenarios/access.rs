@@ -54,7 +54,7 @@ pub async fn late_history(sdk: &Sdk<'_>) -> Checked {
         same("the history that a running subscriber reads", text(&live.item("message").await?), "before")?;
     }
 
-    // A member who is added while the room shares nothing is in the same state as after a cancelled call.
+    // A member who is added while the room shares nothing gets no keys, and does not wait for them.
     let room = sdk.room(&owner, Kind::SharedHistory, &[]).await?;
     owner.call(ops::publish_many(&room, "before", 20)).await?;
     let share = |shares| format!("room update {room} --share-history {shares} --yes");
@@ -63,10 +63,10 @@ pub async fn late_history(sdk: &Sdk<'_>) -> Checked {
     sdk.cluster.ctl(sdk.person, &share(true)).await?;
     let begun = Instant::now();
     same("history that nobody has shared", texts(&joiner.read(&room).await?), [UNREADABLE; 20])?;
-    // One wait takes 5 s, and a wait for each message would take 100 s.
+    // One wait would take 20 s, and a wait for each message 400 s.
     let judges_speed = std::env::var_os("JUDGE_SPEED").is_some_and(|value| !value.is_empty());
     let limit = Duration::from_secs(if judges_speed { 12 } else { 90 });
-    require(begun.elapsed() < limit, "the reader has waited for the history more than once")?;
+    require(begun.elapsed() < limit, "the reader has waited for keys that nobody shares")?;
 
     owner.refuses(ops::add_member(&room, name, "reader"), &["ALREADY_EXISTS"]).await?;
     owner.call(ops::add_member(&room, name, "member")).await?;
