@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use unibus_host::files::PublicCard;
+
 use crate::dev::Dev;
 use crate::forms;
 use crate::node::{Node, Said};
@@ -99,6 +101,27 @@ fn apply(node: &Node, text: impl AsRef<[u8]>, flags: &str) -> Said {
 /// The line of bob's key in the file.
 fn key_of_bob(node: &Node) -> String {
     node.ok("export | grep -A1 '^.users.bob' | tail -n1")
+}
+
+#[test]
+fn new_users_are_added_together_and_a_refused_one_holds_back_no_other() {
+    let node = node_with_bob();
+    let new_user = |name: &str| {
+        node.ok(&format!("identity new {name}"));
+        let card = PublicCard::load(&node.path().join(format!("{name}.pub"))).unwrap();
+        format!("[users.{name}]\nkey = '{}'\n", hex::encode(card.user_key))
+    };
+    let names = || node.ok("user list | cut -f1,2 | grep ^new");
+
+    let together = apply(&node, new_user("new1") + &new_user("new2") + "role = 'admin'", "");
+    assert_eq!((together.code, &*together.out), (Some(0), "+ user new1: member\n+ user new2: admin\n"));
+    assert_eq!(names(), "new1\tmember\nnew2\tadmin\n");
+
+    let with_key_of_bob = format!("[users.new4]\n{}", key_of_bob(&node));
+    let partly = apply(&node, new_user("new3") + &with_key_of_bob + &new_user("new5"), "");
+    assert_eq!((partly.code, &*partly.out), (Some(3), "+ user new3: member\n+ user new5: member\n"));
+    assert!(partly.err.contains("cannot: + user new4"), "{partly:?}");
+    assert_eq!(names(), "new1\tmember\nnew2\tadmin\nnew3\tmember\nnew5\tmember\n");
 }
 
 #[test]

@@ -301,7 +301,7 @@ fn a_new_key_replaces_a_known_one_but_no_compared_one_in_a_trust_file() {
         let old = identity("bob").public_card();
         let new = new_key("bob").public_card();
         let comparing = team.program(ann.identity().clone());
-        comparing.keys().pin_key(&old).await.unwrap();
+        comparing.keys().pin_keys(&[&old]).await.unwrap();
 
         team.admin.client().rekey_user(&new).await.unwrap();
         team.program(new_key("bob")).client().who_am_i().await.unwrap();

@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
+use futures::{StreamExt, TryStreamExt, stream};
 use unibus_host::files::PublicCard;
 use unibus_macros::compiled_once;
 use unibus_proto::ended::KeyId;
@@ -24,6 +25,9 @@ unary!(user_add, "UserService/AddUser", v1::AddUserRequest, v1::AddUserResponse)
 unary!(user_set_role, "UserService/SetUserRole", v1::SetUserRoleRequest, v1::SetUserRoleResponse);
 unary!(user_revoke, "UserService/RevokeUser", v1::RevokeUserRequest, v1::RevokeUserResponse);
 unary!(user_reinstate, "UserService/ReinstateUser", v1::ReinstateUserRequest, v1::ReinstateUserResponse);
+
+/// Maximum number of users who are looked up concurrently.
+const CONCURRENT_LOOKUPS: usize = 32;
 
 /// The result of replacing a user's key.
 #[derive(Clone, Debug)]
@@ -53,38 +57,68 @@ pub(super) fn state_in_rows(row: &v1::User) -> LoggedUser {
     }
 }
 
+/// Returns the change that adds a user, or `None` if the log has the user already. `row` is the user according to the
+/// nodes, which can take rights away but give none.
+fn plan_addition(
+    card: &PublicCard,
+    role: UserRole,
+    logged: Option<&LoggedUser>,
+    row: Option<&v1::User>,
+) -> Result<Option<AccessChange>, Error> {
+    let name = card.handle.as_str();
+    let mut keys = logged.map(|it| &it.user_key).into_iter().chain(row.map(|it| &it.user_key));
+    if keys.any(|key| *key != card.user_key[..]) {
+        let message = format!(
+            "add user {name}: the user exists with another key; choose another name, or replace the key with: \
+             unibusctl user rekey {name}"
+        );
+        return Err(Error::new(ErrorCode::AlreadyExists, message));
+    }
+
+    let is_admin = role == UserRole::Admin;
+    let state = match (logged, row.map(state_in_rows)) {
+        (Some(_), _) => return Ok(None),
+        (None, Some(row)) => LoggedUser { is_admin: row.is_admin && is_admin, ..row },
+        (None, None) => LoggedUser { user_key: card.user_key.to_vec().into(), is_admin, is_revoked: false },
+    };
+    Ok(Some(user_change(name, &state, Vec::new())))
+}
+
 #[compiled_once]
 impl Client {
     /// Adds a user from their public card, which holds the handle and the public user key. If the user exists with that
     /// key, returns their current state.
     pub async fn add_user(&self, card: &PublicCard, role: UserRole) -> Result<v1::AddUserResponse, Error> {
-        let name = card.handle.as_str();
-        let step = &format!("add user {name}");
+        let existing = self.log_new_users(&format!("add user {}", card.handle), &[(card, role)]).await?;
+        let user = self.user(&card.handle).await.map_err(Error::after_partial_effect)?;
+        Ok(v1::AddUserResponse { user: Some(user), created: existing[0].is_none(), ..Default::default() })
+    }
+
+    /// Like [`add_user`](Self::add_user) for several users, who share one entry of the access log if they fit. If one of
+    /// them is refused, none in that entry is added.
+    #[doc(hidden)]
+    pub async fn add_users(&self, users: &[(&PublicCard, UserRole)]) -> Result<(), Error> {
+        self.log_new_users("add users", users).await.map(drop)
+    }
+
+    /// Adds those of `users` whom the access log lacks. Returns what the nodes knew of each before.
+    async fn log_new_users(
+        &self,
+        step: &str,
+        users: &[(&PublicCard, UserRole)],
+    ) -> Result<Vec<Option<v1::User>>, Error> {
         self.check_can_certify(step).await?;
-        let existing = &self.find_user(&card.handle).await?;
+        let lookups: Vec<_> = users.iter().map(|(card, _)| self.find_user(&card.handle)).collect();
+        let existing: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
+
         let plan = |log: Arc<AccessLog>| -> BoxFuture<'_, _> {
-            Box::pin(async move {
-                let logged = log.user(name);
-                let mut keys = logged.map(|it| &it.user_key).into_iter().chain(existing.iter().map(|it| &it.user_key));
-                if keys.any(|key| *key != card.user_key[..]) {
-                    let message = format!(
-                        "{step}: the user exists with another key; choose another name, or replace the key with: \
-                         unibusctl user rekey {name}"
-                    );
-                    return Err(Error::new(ErrorCode::AlreadyExists, message));
-                }
-                let is_admin = role == UserRole::Admin;
-                let state = match (logged, existing.as_ref().map(state_in_rows)) {
-                    (Some(_), _) => return Ok(Plan::Nothing),
-                    (None, Some(row)) => LoggedUser { is_admin: row.is_admin && is_admin, ..row },
-                    (None, None) => LoggedUser { user_key: card.user_key.to_vec().into(), is_admin, is_revoked: false },
-                };
-                Ok(Plan::Changes(vec![user_change(name, &state, Vec::new())]))
-            })
+            let changes = users.iter().zip(&existing).filter_map(|((card, role), row)| {
+                plan_addition(card, *role, log.user(card.handle.as_str()), row.as_ref()).transpose()
+            });
+            Box::pin(future::ready(changes.collect::<Result<_, _>>().map(Plan::Changes)))
         };
         self.change_access(step, &plan).await?;
-        let user = self.user(&card.handle).await.map_err(Error::after_partial_effect)?;
-        Ok(v1::AddUserResponse { user: Some(user), created: existing.is_none(), ..Default::default() })
+        Ok(existing)
     }
 
     /// Adds a user to a cluster whose access log has not begun. Nothing is signed.

@@ -56,18 +56,21 @@ fn compared_key_mismatch_error(user: &Handle) -> Error {
 }
 
 impl Verifier {
-    /// Remembers the key in `card` as the trusted key of its user. Use it for a key that did not come from the nodes,
+    /// Remembers the key in each card as the trusted key of its user. Use it for a key that did not come from the nodes,
     /// such as that of a user whom the caller has added. [`Unibus::add_member`](crate::Unibus::add_member) then accepts
     /// no other key for that user, except a [verified](Self::verify) one.
-    pub(crate) async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
-        self.put(
-            &compared_key_record_name(&card.handle),
-            &Acquaintance::from_pinned_values(sha256(&card.user_key), 0, [0; 32]),
-        )
+    pub(crate) async fn pin_keys(&self, cards: &[&PublicCard]) -> Result<(), Error> {
+        self.change(|records| {
+            for card in cards {
+                let pin = Acquaintance::from_pinned_values(sha256(&card.user_key), 0, [0; 32]);
+                records.put(&compared_key_record_name(&card.handle), &pin);
+            }
+            Ok(())
+        })
         .await
     }
 
-    /// The fingerprint of the key that was [verified](Self::verify) or [pinned](Self::pin_key) for a user.
+    /// The fingerprint of the key that was [verified](Self::verify) or [pinned](Self::pin_keys) for a user.
     pub(crate) async fn compared_key(&self, user: &Handle) -> Result<Option<[u8; 32]>, Error> {
         Ok(self
             .read(|records| load_verified_or_supplied_pin(records, user))

@@ -1,4 +1,4 @@
-//! Applies a single planned change to the cluster, and formats changes for display.
+//! Applies planned changes to the cluster, and formats changes for display.
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,13 +17,40 @@ use crate::base::output::{bytes, count};
 use crate::base::time::exact_duration;
 use crate::operations::Context;
 use crate::operations::people::ending::follow_up;
-use crate::operations::people::user::pin_key;
+use crate::operations::people::user::{pin_key, pin_keys};
 use crate::operations::rooms::member;
 use crate::operations::state::state_of;
 use crate::session::{During, bus, sealer};
 
+/// Maximum number of new users in one entry of the access log. The shards must learn of each new admin before the nodes
+/// answer, which a larger entry would delay.
+const USERS_PER_ENTRY_MAX: usize = 256;
+
+/// Divides the changes into batches for [`apply_batch`]. Consecutive new users share a batch, and every other change
+/// has its own.
+pub fn batches(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
+    let runs = changes.chunk_by(|one, next| matches!((one, next), (Change::AddUser { .. }, Change::AddUser { .. })));
+    runs.flat_map(|run| run.chunks(USERS_PER_ENTRY_MAX))
+}
+
+/// Applies one of the [`batches`]. A refusal changes nothing, and need not name the change that has caused it.
+pub async fn apply_batch(cx: &Context, batch: &[Change]) -> Result<()> {
+    if let [change] = batch {
+        return apply_change(cx, change).await;
+    }
+
+    let mut users = Vec::new();
+    for change in batch {
+        let Change::AddUser { user, key, role } = change else { unreachable!("only new users share a batch") };
+        users.push((PublicCard { handle: parse_validated(user)?, user_key: *key }, role));
+    }
+    let users: Vec<_> = users.iter().map(|(card, role)| (card, (**role).into())).collect();
+    cx.client.add_users(&users).await?;
+    pin_keys(cx, &users.iter().map(|(card, _)| *card).collect::<Vec<_>>()).await
+}
+
 /// Applies one planned change to the cluster.
-pub async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
+async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
     let client = &cx.client;
     let step = change.to_string();
     let done = match change {

@@ -17,6 +17,7 @@ mod root;
 mod schedules;
 mod size;
 
+use std::collections::VecDeque;
 use std::io;
 
 use unibus_host::input::text;
@@ -188,10 +189,15 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
         false => None,
     };
     let mut done = Vec::new();
-    for change in &plan.changes {
+    let mut batches: VecDeque<_> = match input.dry_run {
+        true => plan.changes.chunks(1).collect(),
+        false => apply::batches(&plan.changes).collect(),
+    };
+    while let Some(batch) = batches.pop_front() {
+        let change = &batch[0];
         let made = match &mut rehearsal {
             Some(rehearsal) => rehearsal.make(change).map_err(Failure::local),
-            None => apply::apply_change(cx, change).await,
+            None => apply::apply_batch(cx, batch).await,
         };
         if let Err(failure) = made {
             if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
@@ -203,12 +209,19 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
                     None => "run the same command again; it applies only the remaining changes",
                 }));
             }
+            if batch.len() > 1 {
+                // One by one, the other changes get through, and each refusal has its own reason.
+                batch.rchunks(1).for_each(|single| batches.push_front(single));
+                continue;
+            }
             let step = format!("{change}: ");
             plan.unresolved.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
             continue;
         }
-        on_change(&change.to_string())?;
-        done.push(change.to_string());
+        for change in batch {
+            on_change(&change.to_string())?;
+            done.push(change.to_string());
+        }
     }
     Ok(Applied { done, plan, id, dry_run: input.dry_run })
 }

@@ -79,8 +79,13 @@ pub fn record(user: &User) -> String {
 /// Makes this device remember (pin) the key that a user has just been given. A failure is only a warning, because the
 /// cluster has the key by now.
 pub async fn pin_key(cx: &Context, card: &PublicCard) -> Result<()> {
-    if let Err(error) = sealer(cx.client.clone())?.pin_key(card).await {
-        let user = &card.handle;
+    pin_keys(cx, &[card]).await
+}
+
+/// Like [`pin_key`] for several users, with one write of the key store.
+pub async fn pin_keys(cx: &Context, cards: &[&PublicCard]) -> Result<()> {
+    let Err(error) = sealer(cx.client.clone())?.pin_keys(cards).await else { return Ok(()) };
+    for PublicCard { handle: user, .. } in cards {
         cx.warn(WarningCode::NotSaved.with(format!(
             "the key of {user} was not pinned: {}\nonce that is repaired, run: unibusctl device verify ID {user}",
             error.message

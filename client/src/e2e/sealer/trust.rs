@@ -43,10 +43,10 @@ impl Sealer {
         self.verifier.verify(device, user).await
     }
 
-    /// Remembers the key in `card` as the trusted key of its user.
+    /// Remembers the key in each card as the trusted key of its user.
     #[doc(hidden)]
-    pub async fn pin_key(&self, card: &PublicCard) -> Result<(), Error> {
-        self.verifier.pin_key(card).await
+    pub async fn pin_keys(&self, cards: &[&PublicCard]) -> Result<(), Error> {
+        self.verifier.pin_keys(cards).await
     }
 
     /// Returns the users of this device's encrypted rooms whose key was replaced, and whose new key nobody has

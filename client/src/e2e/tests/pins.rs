@@ -19,7 +19,7 @@ async fn a_key_that_was_marked_as_unproven_is_doubted_until_it_is_compared() {
     verifier.put("unproven/bob", &key).await.unwrap();
     assert!(verifier.doubts_key(&bob.handle, key).await.unwrap());
 
-    verifier.pin_key(&bob.public_card()).await.unwrap();
+    verifier.pin_keys(&[&bob.public_card()]).await.unwrap();
     assert!(!verifier.doubts_key(&bob.handle, key).await.unwrap());
     assert!(verifier.doubts_key(&bob.handle, [9; 32]).await.unwrap());
 }

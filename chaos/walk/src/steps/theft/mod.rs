@@ -260,7 +260,7 @@ impl Scene<'_> {
         let user = &self.victim.handle;
         match self.loot {
             Loot::UserKey => {
-                root.keys().pin_key(&renewed.public_card()).await?;
+                root.keys().pin_keys(&[&renewed.public_card()]).await?;
                 root.remove_member(self.subject.as_str(), user.as_str()).await?;
                 root.add_member(self.subject.as_str(), user.as_str(), RoomRole::Admin).await?.history?;
             }
