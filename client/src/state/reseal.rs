@@ -10,6 +10,10 @@ use unibus_proto::v1::StateKind;
 use super::resume::CONCURRENT_PUTS;
 use super::{Entry, RoomState, StateError, Unreadable, Write};
 use crate::MessageId;
+use crate::e2e::StateSealer;
+
+/// Number of entries whose writes are prepared at a time. A prepared write takes more memory than its entry.
+const ENTRIES_PER_ROUND: usize = 2_048;
 
 /// The result of [`RoomState::reseal`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,45 +38,58 @@ impl RoomState {
         let mut resealed = Resealed::default();
         let Some(seals) = &self.inner.seals else { return Ok(resealed) };
         seals.forget_writer().await;
-        let user = self.inner.client.identity().handle.as_str();
 
         for kind in [StateKind::Key, StateKind::Schedule] {
-            let mut writes = Vec::new();
-            for entry in self.list_of(kind, "").await?.entries {
-                let value = match entry.value() {
-                    Ok(value) => value.clone(),
-                    Err(unreadable) => {
-                        resealed.unreadable.push(unreadable);
-                        continue;
+            for entries in self.list_of(kind, "").await?.entries.chunks(ENTRIES_PER_ROUND) {
+                let writes = self.prepare_rewrites(seals, entries, &mut resealed).await?;
+                let count = if kind == StateKind::Key { &mut resealed.keys } else { &mut resealed.schedules };
+                let mut results = stream::iter(writes).map(IntoFuture::into_future).buffered(CONCURRENT_PUTS);
+                while let Some(result) = results.next().await {
+                    match result {
+                        Ok(_) => *count += 1,
+                        // The entry has ended meanwhile, or somebody else has written it for the current members.
+                        Err(StateError::ConditionFailed { .. }) => {}
+                        Err(error) => return Err(error),
                     }
-                };
-                if seals.is_fresh(&entry.stored).await? {
-                    continue;
-                }
-                let may_sign = entry.user == user && entry.suspended().is_none();
-                let write = if kind == StateKind::Key {
-                    self.prepare_key_rewrite(&entry, value)
-                } else if may_sign && let Ok(write) = self.prepare_schedule_copy(&entry) {
-                    write
-                } else {
-                    resealed.schedules_left.push(entry.name);
-                    continue;
-                };
-                writes.push(write.if_revision(entry.revision));
-            }
-
-            let count = if kind == StateKind::Key { &mut resealed.keys } else { &mut resealed.schedules };
-            let mut results = stream::iter(writes).map(IntoFuture::into_future).buffered(CONCURRENT_PUTS);
-            while let Some(result) = results.next().await {
-                match result {
-                    Ok(_) => *count += 1,
-                    // The entry has ended meanwhile, or somebody else has written it for the current members.
-                    Err(StateError::ConditionFailed { .. }) => {}
-                    Err(error) => return Err(error),
                 }
             }
         }
         Ok(resealed)
+    }
+
+    /// Prepares a write for each entry that is encrypted for other readers. Those that this device cannot write again
+    /// are noted in `resealed`.
+    async fn prepare_rewrites(
+        &self,
+        seals: &StateSealer,
+        entries: &[Entry],
+        resealed: &mut Resealed,
+    ) -> Result<Vec<Write>, StateError> {
+        let user = self.inner.client.identity().handle.as_str();
+        let mut writes = Vec::new();
+        for entry in entries {
+            let value = match entry.value() {
+                Ok(value) => value.clone(),
+                Err(unreadable) => {
+                    resealed.unreadable.push(unreadable);
+                    continue;
+                }
+            };
+            if seals.is_fresh(&entry.stored).await? {
+                continue;
+            }
+            let may_sign = entry.user == user && entry.suspended().is_none();
+            let write = if entry.stored.kind() == StateKind::Key {
+                self.prepare_key_rewrite(entry, value)
+            } else if may_sign && let Ok(write) = self.prepare_schedule_copy(entry) {
+                write
+            } else {
+                resealed.schedules_left.push(entry.name.clone());
+                continue;
+            };
+            writes.push(write.if_revision(entry.revision));
+        }
+        Ok(writes)
     }
 
     /// Copies a key or a schedule from another room, such as one in a backup, with this user as its author. A key
