@@ -17,7 +17,7 @@ use crate::base::output::{bytes, count};
 use crate::base::time::exact_duration;
 use crate::operations::Context;
 use crate::operations::people::ending::follow_up;
-use crate::operations::people::user::{pin_key, pin_keys};
+use crate::operations::people::user::pin_keys;
 use crate::operations::rooms::member;
 use crate::operations::state::state_of;
 use crate::session::{During, bus, sealer};
@@ -33,31 +33,45 @@ pub fn batches(changes: &[Change]) -> impl Iterator<Item = &[Change]> {
     runs.flat_map(|run| run.chunks(USERS_PER_ENTRY_MAX))
 }
 
-/// Applies one of the [`batches`]. A refusal changes nothing, and need not name the change that has caused it.
-pub async fn apply_batch(cx: &Context, batch: &[Change]) -> Result<()> {
-    if let [change] = batch {
-        return apply_change(cx, change).await;
-    }
+/// The users who have been added, and whose keys this device has yet to pin. The key store scatters users over its
+/// pages, so pinning each batch at once would rewrite all pages each time.
+#[derive(Default)]
+pub struct UnpinnedUsers(Vec<PublicCard>);
 
-    let mut users = Vec::new();
-    for change in batch {
-        let Change::AddUser { user, key, role } = change else { unreachable!("only new users share a batch") };
-        users.push((PublicCard { handle: parse_validated(user)?, user_key: *key }, role));
+impl UnpinnedUsers {
+    /// Pins their keys, with one write of the key store.
+    pub async fn pin(&mut self, cx: &Context) -> Result<()> {
+        let cards = std::mem::take(&mut self.0);
+        if cards.is_empty() { Ok(()) } else { pin_keys(cx, &Vec::from_iter(&cards)).await }
     }
-    let users: Vec<_> = users.iter().map(|(card, role)| (card, (**role).into())).collect();
-    cx.client.add_users(&users).await?;
-    pin_keys(cx, &users.iter().map(|(card, _)| *card).collect::<Vec<_>>()).await
 }
 
-/// Applies one planned change to the cluster.
-async fn apply_change(cx: &Context, change: &Change) -> Result<()> {
+/// Adds the users of a batch, and returns their cards. A refusal adds none of them.
+async fn add_users(cx: &Context, batch: &[Change], step: &str) -> Result<Vec<PublicCard>> {
+    let mut cards = Vec::new();
+    let mut roles = Vec::new();
+    for change in batch {
+        let Change::AddUser { user, key, role } = change else { unreachable!("only new users share a batch") };
+        cards.push(PublicCard { handle: parse_validated(user)?, user_key: *key });
+        roles.push((*role).into());
+    }
+    cx.client.add_users(&Vec::from_iter(cards.iter().zip(roles))).await.during(step)?;
+    Ok(cards)
+}
+
+/// Applies one of the [`batches`]. New users stay in `unpinned` until a change of another kind comes.
+pub async fn apply_batch(cx: &Context, batch: &[Change], unpinned: &mut UnpinnedUsers) -> Result<()> {
     let client = &cx.client;
+    let change = &batch[0];
     let step = change.to_string();
+    if !matches!(change, Change::AddUser { .. }) {
+        unpinned.pin(cx).await?;
+    }
+
     let done = match change {
-        Change::AddUser { user, key, role } => {
-            let card = PublicCard { handle: parse_validated(user)?, user_key: *key };
-            client.add_user(&card, (*role).into()).await.during(step)?;
-            return pin_key(cx, &card).await;
+        Change::AddUser { .. } => {
+            unpinned.0.extend(add_users(cx, batch, &step).await?);
+            return Ok(());
         }
         Change::SetRole { user, role } => client.set_user_role(&parse_validated(user)?, (*role).into()).await.map(drop),
         Change::Reinstate { user } => client.reinstate_user(&parse_validated(user)?).await.map(drop),

@@ -30,6 +30,7 @@ use crate::base::warning::WarningCode;
 use crate::operations::people::root::{former_root_warning, warn_if_replaced};
 use crate::operations::{Context, Summary};
 use crate::session::During;
+use apply::UnpinnedUsers;
 use file::Org;
 use plan::Plan;
 use rehearsal::DryRun;
@@ -143,7 +144,7 @@ pub struct ApplyInput {
 
 /// Updates the cluster to match an organisation file. `on_change` gets a description of each change as soon as it is
 /// made, so the caller learns of it even if a later change fails.
-pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
+pub async fn apply(cx: &Context, input: ApplyInput, on_change: impl FnMut(&str) -> Result<()>) -> Result<Applied> {
     let client = &cx.client;
     let OrgFile { name, org: mut wanted, written, reinstate } = input.wanted;
     let (present, origins) = read::read_present_state(cx, Some(&wanted)).await?;
@@ -181,49 +182,66 @@ pub async fn apply(cx: &Context, input: ApplyInput, mut on_change: impl FnMut(&s
     if !input.dry_run && !access_changes.is_empty() {
         cx.confirm_loss(&access_changes.join("; "), "apply")?;
     }
-    let mut rehearsal = match input.dry_run {
+    let rehearsal = match input.dry_run {
         true => {
             let policy = client.status(None).await?.policy.unwrap_or_default();
             Some(DryRun::new(read::with_admin_grants(client, present.clone()).await?, policy, me))
         }
         false => None,
     };
+    let rerun_remedy = match input.plan {
+        Some(_) => "make a new dry run; it lists only the remaining changes",
+        None => "run the same command again; it applies only the remaining changes",
+    };
+    let mut unpinned = UnpinnedUsers::default();
+    let made = make_changes(cx, &mut plan, rehearsal, &mut unpinned, rerun_remedy, on_change).await;
+    unpinned.pin(cx).await?;
+    Ok(Applied { done: made?, plan, id, dry_run: input.dry_run })
+}
+
+/// Makes the changes of a plan in the cluster, or else in the model of a dry run, and returns their descriptions. A
+/// refused change is added to the plan's unresolved ones. An unavailable cluster ends the run, with `rerun_remedy`.
+async fn make_changes(
+    cx: &Context,
+    plan: &mut Plan,
+    mut rehearsal: Option<DryRun<'_>>,
+    unpinned: &mut UnpinnedUsers,
+    rerun_remedy: &str,
+    mut on_change: impl FnMut(&str) -> Result<()>,
+) -> Result<Vec<String>> {
     let mut done = Vec::new();
-    let mut batches: VecDeque<_> = match input.dry_run {
-        true => plan.changes.chunks(1).collect(),
-        false => apply::batches(&plan.changes).collect(),
+    let mut batches: VecDeque<_> = match rehearsal {
+        Some(_) => plan.changes.chunks(1).collect(),
+        None => apply::batches(&plan.changes).collect(),
     };
     while let Some(batch) = batches.pop_front() {
         let change = &batch[0];
         let made = match &mut rehearsal {
             Some(rehearsal) => rehearsal.make(change).map_err(Failure::local),
-            None => apply::apply_batch(cx, batch).await,
+            None => apply::apply_batch(cx, batch, unpinned).await,
         };
-        if let Err(failure) = made {
-            if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) {
+        match made {
+            Ok(()) => {
+                for change in batch {
+                    on_change(&change.to_string())?;
+                    done.push(change.to_string());
+                }
+            }
+            Err(failure) if matches!(failure.exit, Exit::Unavailable | Exit::Unknown) => {
                 let step = format!("{change}, after {}", count(done.len() as u64, "change"));
                 let is_partly = failure.happened == Happened::No && !done.is_empty();
                 let failure = if is_partly { Failure { happened: Happened::Partly, ..failure } } else { failure };
-                return Err(failure.during(step).remedy(match input.plan {
-                    Some(_) => "make a new dry run; it lists only the remaining changes",
-                    None => "run the same command again; it applies only the remaining changes",
-                }));
+                return Err(failure.during(step).remedy(rerun_remedy));
             }
-            if batch.len() > 1 {
-                // One by one, the other changes get through, and each refusal has its own reason.
-                batch.rchunks(1).for_each(|single| batches.push_front(single));
-                continue;
+            // One by one, the other changes get through, and each refusal has its own reason.
+            Err(_) if batch.len() > 1 => batch.rchunks(1).for_each(|single| batches.push_front(single)),
+            Err(failure) => {
+                let step = format!("{change}: ");
+                plan.unresolved.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
             }
-            let step = format!("{change}: ");
-            plan.unresolved.push(format!("{step}{}", failure.message.trim_start_matches(&step)));
-            continue;
-        }
-        for change in batch {
-            on_change(&change.to_string())?;
-            done.push(change.to_string());
         }
     }
-    Ok(Applied { done, plan, id, dry_run: input.dry_run })
+    Ok(done)
 }
 
 /// The result of [`apply()`].
