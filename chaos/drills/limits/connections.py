@@ -178,10 +178,12 @@ def streams(stage: Stage, count: int) -> int:
         for first in range(0, count, 512):
             # The answer to the ping follows the resets of the streams before it.
             numbers = range(first, min(first + 512, count))
-            tls.sendall(
-                b"".join(frame(HEADERS, END_HEADERS, 2 * number + 1, headers) for number in numbers)
-                + frame(PING, 0, 0, bytes(8))
-            )
+            requests = b"".join(frame(HEADERS, END_HEADERS, 2 * number + 1, headers) for number in numbers)
+            try:
+                tls.sendall(requests + frame(PING, 0, 0, bytes(8)))
+            except (ssl.SSLEOFError, ConnectionError):
+                # The node has ended the connection before it has read all of these requests.
+                return first - ended
             kind = None
             while kind != PING:
                 head = answers.read(9)
