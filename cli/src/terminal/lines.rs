@@ -81,12 +81,14 @@ pub struct Lines<R> {
     partial_line: Vec<u8>,
     /// Whether the current line exceeds the limit, so that its rest must be skipped.
     is_too_long: bool,
+    /// Size of the part of an overlong line that has been read, until a caller has received the error for that line.
+    unreported_bytes: Option<u64>,
 }
 
 impl<R: AsyncBufRead + Unpin> Lines<R> {
     /// Creates a reader of lines of at most `limit` bytes, including the terminator.
     pub fn new(reader: R, limit: usize) -> Self {
-        Self { reader, limit, number: 0, partial_line: Vec::new(), is_too_long: false }
+        Self { reader, limit, number: 0, partial_line: Vec::new(), is_too_long: false, unreported_bytes: None }
     }
 
     /// The number of the line that was read last, from 1.
@@ -97,10 +99,18 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
     /// Returns the next line with its terminator, if it has one, or `None` at the end of the stream. CRLF becomes LF.
     /// After an error for an overlong line, the next call returns the line after it. Cancel safe.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, LineError> {
-        while self.is_too_long {
-            self.skip_buffered().await.map_err(LineError::Io)?;
-        }
         loop {
+            // An overlong line is read to its end first, so that the error can state its size.
+            let is_measured = |bytes: &mut u64| !self.is_too_long || *bytes >= OVERLONG_LINE_COUNTED_BYTES_MAX;
+            if let Some(bytes) = self.unreported_bytes.take_if(is_measured) {
+                return Err(LineError::TooLong { line: self.number, bytes });
+            }
+            if self.is_too_long {
+                let skipped = self.skip_buffered().await.map_err(LineError::Io)?;
+                self.unreported_bytes = self.unreported_bytes.map(|bytes| bytes + skipped);
+                continue;
+            }
+
             let chunk = self.reader.fill_buf().await.map_err(LineError::Io)?;
             if chunk.is_empty() {
                 let last = std::mem::take(&mut self.partial_line);
@@ -112,8 +122,8 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             if self.partial_line.len() + taken > self.limit {
                 self.number += 1;
                 self.is_too_long = true;
-                let partial_line = std::mem::take(&mut self.partial_line).len() as u64;
-                return Err(self.measure_overlong_line(partial_line).await);
+                self.unreported_bytes = Some(std::mem::take(&mut self.partial_line).len() as u64);
+                continue;
             }
             self.partial_line.extend_from_slice(&chunk[..taken]);
             self.reader.consume(taken);
@@ -126,17 +136,6 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 return Ok(Some(line));
             }
         }
-    }
-
-    /// Skips the rest of an overlong line to measure it, and returns the error for it. `bytes` is the size read so far.
-    async fn measure_overlong_line(&mut self, mut bytes: u64) -> LineError {
-        while self.is_too_long && bytes < OVERLONG_LINE_COUNTED_BYTES_MAX {
-            match self.skip_buffered().await {
-                Ok(passed) => bytes += passed,
-                Err(error) => return LineError::Io(error),
-            }
-        }
-        LineError::TooLong { line: self.number, bytes }
     }
 
     /// Skips the buffered part of an overlong line, and returns the number of bytes skipped.
@@ -204,6 +203,21 @@ mod tests {
         assert!(lines.next().now_or_never().is_none());
         writer.write_all(b" and half\n").await.unwrap();
         assert_eq!(lines.next().await.unwrap().as_deref(), Some(&b"half and half\n"[..]));
+    }
+
+    #[tokio::test]
+    async fn an_overlong_line_that_was_not_waited_for_is_still_reported() {
+        use futures::FutureExt;
+        use tokio::io::AsyncWriteExt;
+        let (mut writer, reader) = tokio::io::duplex(64);
+        let mut lines = Lines::new(BufReader::new(reader), 8);
+        writer.write_all(b"0123456789").await.unwrap();
+        assert!(lines.next().now_or_never().is_none());
+
+        writer.write_all(b"abc\nafter\n").await.unwrap();
+
+        assert!(matches!(lines.next().await, Err(LineError::TooLong { line: 1, bytes: 14 })));
+        assert_eq!(lines.next().await.unwrap().as_deref(), Some(&b"after\n"[..]));
     }
 
     #[tokio::test]
