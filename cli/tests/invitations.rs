@@ -1,5 +1,7 @@
 //! `user invite` and `join` against real nodes. Each invited person has a home of their own.
 
+use unibus_host::files::PublicCard;
+
 use crate::dev::{Dev, until};
 
 /// A script that runs on the machine of an invited person.
@@ -61,6 +63,24 @@ fn a_token_that_has_ended_makes_no_user() {
     dev.ok(&at("bob", "unibusctl join valid"));
     dev.ok("echo hello | unibusctl pub team.board --lines");
     assert_eq!(dev.ok(&at("bob", "unibusctl sub team.board --from earliest --until-end --raw")), "hello\n");
+}
+
+#[test]
+fn user_add_and_apply_refuse_an_invited_name() {
+    let dev = Dev::single();
+    dev.ok("unibusctl identity new bob");
+    dev.ok("unibusctl user invite bob > token");
+    let key = hex::encode(PublicCard::load(&dev.path().join("bob.pub")).unwrap().user_key);
+    dev.file("org.toml", &format!("[users.bob]\nkey = \"{key}\"\n"));
+
+    for command in ["user add bob --key bob.pub", "apply org.toml --dry-run", "apply org.toml"] {
+        let said = dev.fails(&format!("unibusctl {command}"), &[1]);
+        assert!(said.contains("unibusctl user invitation withdraw bob"), "{command}: {said}");
+    }
+    assert!(dev.ok("unibusctl user invitation list").starts_with("bob\topen\t"));
+
+    dev.ok("unibusctl user invitation withdraw bob");
+    assert_eq!(dev.ok("unibusctl apply org.toml"), "+ user bob: member\n");
 }
 
 #[test]

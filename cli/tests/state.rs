@@ -360,7 +360,7 @@ fn an_export_keeps_encrypted_bodies_to_itself(dev: &Dev) {
     assert_eq!(dev.ok("unibusctl apply org.toml --remove schedules"), "");
 
     let changed = dev.ok("sed 's/0 3 29/0 4 29/' org.toml | unibusctl apply -");
-    assert_eq!(changed, "~ schedule \"yearly\" of room jobs\n");
+    assert_eq!(changed, "~ schedule \"yearly\" of room jobs: cron \"0 4 29 2 *\"\n");
     let listed = dev.ok("unibusctl schedule list jobs yearly --bodies | cut -f 2,7");
     assert_eq!(listed, "0 4 29 2 * in UTC\ttop-secret\n");
     refused(dev, "sed 's/0 3 29/0 3 30/' org.toml | unibusctl apply -", 2, "would never fire");

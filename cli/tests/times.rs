@@ -93,7 +93,7 @@ fn zones_come_from_the_machine_or_else_the_program_and_apply_follows_them() {
     assert_eq!(remarks(&node, &put_old).matches("-07-01 09:00 OLD").count(), 3);
     assert!(node.ok("schedule list jobs tokyo").contains("-07-01T01:00"));
     assert!(remarks(&node, "u schedule list jobs").contains("stored in 1 schedule: \"tokyo\""));
-    assert_eq!(node.ok("export | u apply -"), "~ schedule \"tokyo\" of room jobs\n");
+    assert_eq!(node.ok("export | u apply -"), "~ schedule \"tokyo\" of room jobs: zone rules\n");
     assert!(node.ok("schedule list jobs tokyo").contains("-07-01T00:00"));
     assert_eq!(node.ok("export | u apply -"), "");
     assert!(remarks(&node, &put_old).contains("warning: [ZONE_RULES_DIFFER] this machine's rules"));
@@ -109,6 +109,8 @@ fn apply_says_what_it_makes_of_a_schedule() {
 
     let said = remarks(&node, &apply("s", r#"zone = "Europe/Berlin""#));
     assert!(said.contains("in Europe/Berlin instead of */15 0-6 * * * in UTC") && said.contains("Debian"), "{said}");
+    let changed = node.shell(&apply("s", "zone = \"UTC\"\nbody = \"secret\"\nheaders = [[\"to\", \"ann\"]]"));
+    assert_eq!(changed.out, "~ schedule \"s\" of room jobs: headers, body\n", "{changed:?}");
     for (name, obstacle) in [("s", "it keeps firing"), ("new", "it is not created")] {
         let said = node.shell(&apply(name, "suspended = true"));
         assert!(said.code == Some(3) && said.err.contains(obstacle), "{said:?}");

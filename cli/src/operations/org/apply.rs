@@ -229,8 +229,11 @@ impl fmt::Display for Change {
                 write!(f, "~ consumer {name} of room {subject}: {}", describe_settings(differences))
             }
             Self::RemoveConsumer { subject, name } => write!(f, "- consumer {name} of room {subject}"),
-            Self::PutSchedule { subject, name, is_new, .. } => {
-                write!(f, "{} schedule {name:?} of room {subject}", if *is_new { '+' } else { '~' })
+            Self::PutSchedule { subject, name, differences: None, .. } => {
+                write!(f, "+ schedule {name:?} of room {subject}")
+            }
+            Self::PutSchedule { subject, name, differences: Some(differences), .. } => {
+                write!(f, "~ schedule {name:?} of room {subject}: {differences}")
             }
             Self::RemoveSchedule { subject, name } => write!(f, "- schedule {name:?} of room {subject}"),
         }

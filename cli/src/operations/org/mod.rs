@@ -27,6 +27,7 @@ use crate::base::exit::{Exit, Failure, Happened, Result};
 use crate::base::output::count;
 use crate::base::summary::Remark;
 use crate::base::warning::WarningCode;
+use crate::operations::people::invitation::refuse_invited_names;
 use crate::operations::people::root::{former_root_warning, warn_if_replaced};
 use crate::operations::{Context, Summary};
 use crate::session::During;
@@ -163,6 +164,7 @@ pub async fn apply(cx: &Context, input: ApplyInput, on_change: impl FnMut(&str) 
     let me = client.identity().handle.as_str();
     let contradictions = root::keep_root_user(client, &present, &mut wanted).await?;
     let mut plan = Plan::of(&present, &wanted, &input.remove, &reinstate, me);
+    refuse_invited_names(client, &plan.new_users()).await.map_err(|failure| failure.during(&name))?;
     plan.notes.extend(needless.into_iter().map(|text| Remark::Warning(WarningCode::SettingIgnored.with(text))));
     plan.unresolved.extend(unmet.into_iter().chain(contradictions));
     Box::pin(creators::refuse_unentitled_rooms(client, &present, &wanted, &mut plan)).await?;

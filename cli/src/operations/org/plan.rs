@@ -64,7 +64,7 @@ pub enum Change {
     RemoveMember { subject: String, user: String },
     PutConsumer { subject: String, name: String, consumer: Consumer, differences: Option<Consumer> },
     RemoveConsumer { subject: String, name: String },
-    PutSchedule { subject: String, name: String, schedule: Schedule, is_new: bool },
+    PutSchedule { subject: String, name: String, schedule: Schedule, differences: Option<String> },
     RemoveSchedule { subject: String, name: String },
 }
 
@@ -109,6 +109,15 @@ impl Plan {
         // Dependent things were added last, and go first.
         plan.plan.changes.extend(plan.removals.into_iter().rev());
         plan.plan
+    }
+
+    /// Returns the names of the users whom the plan adds.
+    pub fn new_users(&self) -> BTreeSet<&str> {
+        let names = self.changes.iter().filter_map(|change| match change {
+            Change::AddUser { user, .. } => Some(user.as_str()),
+            _ => None,
+        });
+        names.collect()
     }
 }
 
@@ -401,8 +410,8 @@ impl PlanBuilder<'_> {
                 Ok(Some(schedule)) => self.plan.changes.push(Change::PutSchedule {
                     subject: subject.into(),
                     name: name.clone(),
+                    differences: present.map(|present| schedule.describe_differences(present)),
                     schedule,
-                    is_new: present.is_none(),
                 }),
                 Err(why) => self.plan.unresolved.push(format!("schedule {name:?} of room {subject}: {why}")),
             }

@@ -17,7 +17,7 @@ use unibus_proto::v1::{self, Header, StateContent, StateTerms, WriteStateRequest
 use super::file::{Org, age, is_false, is_zero};
 use crate::base::exit::{Failure, Result};
 use crate::base::summary::Remark;
-use crate::base::time::now_ms;
+use crate::base::time::{exact_duration, now_ms};
 use crate::base::warning::WarningCode;
 use crate::operations::state::schedules::{ZONE_RULES_REPLACED, has_other_zone_rules};
 use crate::operations::state::state_of;
@@ -204,6 +204,23 @@ impl Schedule {
                 ..self.clone()
             })),
         }
+    }
+
+    /// Lists what putting this result of [`change_from`](Self::change_from) changes in `known`, such as `every 8d, body`.
+    /// The body and the headers may be secret, so the list has only their names.
+    pub fn describe_differences(&self, known: &Self) -> String {
+        let has_new_zone = self.cron.is_some() && self.zone() != known.zone();
+        let has_new_zone_rules = self.cron.is_some() && !has_new_zone && known.has_other_zone_rules;
+        let differences = [
+            (self.every > 0 && self.every != known.every).then(|| format!("every {}", exact_duration(self.every))),
+            self.cron.as_ref().filter(|_| self.cron != known.cron).map(|cron| format!("cron {cron:?}")),
+            has_new_zone.then(|| format!("zone {:?}", self.zone())),
+            has_new_zone_rules.then(|| "zone rules".to_owned()),
+            (self.headers != known.headers).then(|| "headers".to_owned()),
+            (self.decode_body() != known.decode_body()).then(|| "body".to_owned()),
+            known.suspended.then(|| "resumed".to_owned()),
+        ];
+        differences.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 
     /// Creates or replaces this schedule under `name` in the room `subject`. `step` begins any error message.

@@ -1,5 +1,6 @@
 //! Creates, withdraws and lists the invitations with which people become users.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use unibus_client::Client;
@@ -81,14 +82,25 @@ pub async fn withdraw(cx: &Context, handle: &Handle) -> Result<Summary> {
 
 /// Fails if `handle` has an open invitation, which a new user of that name would cancel.
 pub async fn refuse_invited_name(client: &Client, handle: &Handle) -> Result<()> {
+    let names = BTreeSet::from([handle.as_str()]);
+    refuse_invited_names(client, &names).await
+}
+
+/// Like [`refuse_invited_name`] for several names. The error names the first one that is invited.
+pub async fn refuse_invited_names(client: &Client, names: &BTreeSet<&str>) -> Result<()> {
+    if names.is_empty() {
+        return Ok(());
+    }
+
     let invitations = match listed(client).await {
         // The caller may not add a user either, and that refusal has the better remedy.
         Err(failure) if failure.exit == Exit::Denied => return Ok(()),
         found => found?,
     };
-    if !invitations.iter().any(|listed| listed.state == "open" && listed.invitation.user == handle.as_str()) {
-        return Ok(());
-    }
+    let invited = invitations.iter().find(|it| it.state == "open" && names.contains(it.invitation.user.as_str()));
+    let Some(invited) = invited else { return Ok(()) };
+
+    let handle = &invited.invitation.user;
     let message = format!("found an open invitation for {handle}, expected an unused name; nothing was changed");
     Err(Failure::of_code(ErrorCode::AlreadyExists, message)
         .remedy(format!("choose another name, or first run: unibusctl user invitation withdraw {handle}")))

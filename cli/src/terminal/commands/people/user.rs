@@ -18,6 +18,7 @@ use crate::base::time::rfc3339;
 use crate::base::warning::WarningCode;
 use crate::operations::Summary;
 use crate::operations::cluster::node::fetch_node_name;
+use crate::operations::people::invitation::refuse_invited_name;
 use crate::operations::people::root;
 use crate::operations::people::user::{KeyChanges, fingerprint, pin_key, role_name, set_role, status_name};
 use crate::session::{During, Session, sealer};
@@ -108,18 +109,19 @@ async fn add_user(args: &UserAddArgs, global: &Global, out: Output) -> Result<()
     let cx = &context(global, out)?;
     let client = &cx.client;
     let role = args.role.map_or(UserRole::Member, UserRole::from);
-    let answer =
-        client.add_user(&card, role).await.during(format!("add user {}", args.handle)).map_err(
-            |failure| match failure.code == ErrorCode::AlreadyExists.as_str() {
-                true => failure.remedy(format!(
-                    "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
+    let step = format!("add user {}", args.handle);
+    refuse_invited_name(client, &args.handle).await.map_err(|failure| failure.during(&step))?;
+    let answer = client.add_user(&card, role).await.during(&step).map_err(|failure| {
+        match failure.code == ErrorCode::AlreadyExists.as_str() {
+            true => failure.remedy(format!(
+                "to see the user's current key, run `unibusctl user info {0}`; if that key was lost or stolen, \
                  replace it with: unibusctl user rekey {0} --key {1}",
-                    args.handle,
-                    key.display()
-                )),
-                false => failure,
-            },
-        )?;
+                args.handle,
+                key.display()
+            )),
+            false => failure,
+        }
+    })?;
     let user = answer.user.unwrap_or_default();
     if args.role.is_some() && user.role() != role {
         let [found, wanted] = [user.role(), role].map(role_name);
