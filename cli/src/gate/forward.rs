@@ -83,7 +83,8 @@ pub struct Forward {
     #[serde(deserialize_with = "config::parsed")]
     room: Subject,
     /// Where a new outgoing webhook starts: at the room's oldest message if true, and otherwise at the next new
-    /// message. It has no effect once the webhook has a consumer or a saved position.
+    /// message, or where its removed consumer stood. It has no effect once the webhook has a consumer or a saved
+    /// position.
     #[serde(default)]
     from_earliest: bool,
     /// The URL to which the messages are posted.
@@ -483,7 +484,8 @@ impl Forwarder {
         // Without the filter, only a running gate knows that all messages of a recreated room are new.
         let room = self.gate.rooms.get(subject).await?.id;
         let is_first = *first_room.get_or_insert(room) == room;
-        // Otherwise the node chooses: the oldest job of a work queue, or the next message of any other room.
+        // Otherwise the cluster chooses: the oldest job of a work queue, the position of a removed consumer of this name,
+        // or the room's next message.
         let start = (!is_first || self.forward.from_earliest).then_some(Start::Earliest);
         let (consumer, _) = bus.change_consumer(room, name.as_str(), settings, start, false).await.during(&step)?;
 

@@ -319,6 +319,32 @@ fn a_gate_that_starts_without_the_consumer_posts_the_backlog() {
     assert_eq!(receiver.bodies(), ["one", "two"]);
 }
 
+/// Stops a gate, removes its consumer between two messages, and runs `command`. The gate then posts both messages.
+fn continues_after_removal_and(command: &str) {
+    let node = node_with_room();
+    node.ok("pub ops.alerts older");
+    let receiver = Receiver::start(&[]);
+    let mut gate = forwarding(&node, &receiver.forward("body"));
+
+    gate.kill();
+    node.ok("pub ops.alerts one && u consumer remove ops.alerts gate-a && u pub ops.alerts two");
+    let ran = node.shell(command);
+    assert_eq!(ran.code, Some(0), "{ran:?}");
+    gate.restart(&node);
+
+    assert_eq!(receiver.bodies(), ["one", "two"]);
+}
+
+#[test]
+fn a_gate_that_has_lost_its_disk_and_its_consumer_posts_the_backlog() {
+    continues_after_removal_and("find . -name '*.position' -print -delete | grep position");
+}
+
+#[test]
+fn a_removed_consumer_that_is_put_before_the_gate_starts_keeps_the_backlog() {
+    continues_after_removal_and("u consumer put ops.alerts gate-a");
+}
+
 #[test]
 fn a_new_forward_can_begin_with_the_oldest_message() {
     let node = node_with_room();

@@ -82,6 +82,8 @@ pub const UPLOADS_LEVEL: u32 = 14;
 
 /// The feature level from which a file counts as one message for a room's limit on messages.
 pub const FILE_COUNTS_LEVEL: u32 = 15;
+/// The feature level from which a room remembers the position of a forward's consumer that is removed.
+pub const FORWARD_POSITIONS_LEVEL: u32 = 15;
 /// The feature level from which a work queue at its limit of size or count makes publishers wait, and deletes nothing.
 pub const FULL_QUEUES_LEVEL: u32 = 15;
 /// The feature level from which a consumer's name is unique in its room, a consumer outlasts its creator's access, and one

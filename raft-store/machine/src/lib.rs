@@ -81,6 +81,7 @@ pub use apply::Machine;
 pub use backlog::is_search;
 pub use consumer::KEYS_AHEAD_MAX;
 pub use consumer::filter::UserFilter;
+pub use consumer::forward::{FORWARD_DEFAULT_START, is_forward};
 pub use consumer::in_order::ordering_key_hash;
 pub use deletion::rewrite::{FLOORS_MAX, GAPS_MAX, Gaps, Omissions, Rewrite};
 pub use e2e::keyring::takes_guests;

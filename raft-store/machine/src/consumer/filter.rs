@@ -19,7 +19,9 @@ use unibus_trust::mutants;
 
 use super::cursor::Cursor;
 use super::settings::{key_header_mismatch, merge_settings, validate_rate, validate_settings, validate_sharing};
-use super::{ConsumerId, names, new_consumer_row, rate, remove_from_room, save_consumer, update_room, work_queue};
+use super::{
+    ConsumerId, forward, names, new_consumer_row, rate, remove_from_room, save_consumer, update_room, work_queue,
+};
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
 use crate::level::{REOPENED_JOBS_LEVEL, WORK_QUEUES_LEVEL};
@@ -432,9 +434,11 @@ fn create_from_filter(step: &mut Step<'_>, (id, room): (&ConsumerId, &mut RoomRo
     let skips_closed = step.group.feature_level < REOPENED_JOBS_LEVEL && !room.until_acked;
     let is_sealed = skips_closed && room.policy.is_some_and(|policy| policy.encrypt && !policy.share_history);
     let readable_from = may.member.filter(|_| is_sealed).map_or(0, |member| member.since_sequence);
+    let next_sequence =
+        if takes_earlier { room.floor.max(readable_from) } else { forward::default_start(step.rows, id, room) };
     let mut row = ConsumerRow {
         settings: filter.settings,
-        next_sequence: if takes_earlier { room.floor.max(readable_from) } else { room.next_sequence },
+        next_sequence,
         created_ms: step.now(),
         paused: filter.paused,
         key_header: filter.key_header.clone(),

@@ -18,6 +18,7 @@ mod dead;
 pub(crate) mod deleted;
 mod due;
 pub(crate) mod filter;
+pub(crate) mod forward;
 pub(crate) mod in_order;
 mod lease;
 mod names;
@@ -221,6 +222,10 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
     put.sharing.as_ref().map_or(Ok(()), validate_sharing)?;
     validate_rate(put.rate)?;
 
+    let start = match put.next_sequence {
+        forward::FORWARD_DEFAULT_START if created => forward::default_start(step.rows, &id, &room),
+        sequence => sequence,
+    };
     let mut row = match known {
         Some(row) => row,
         None => {
@@ -229,11 +234,11 @@ pub(crate) fn put_consumer(step: &mut Step<'_>, put: ConsumerPut) -> Result<Comm
                 work_queue::delete_finished_jobs_now(step, (id.room, room));
                 room.clone()
             });
-            ConsumerRow { next_sequence: put.next_sequence.clamp(room.floor, room.next_sequence), ..row }
+            ConsumerRow { next_sequence: start.clamp(room.floor, room.next_sequence), ..row }
         }
     };
 
-    let next_sequence = put.next_sequence.clamp(room.floor, room.next_sequence);
+    let next_sequence = start.clamp(room.floor, room.next_sequence);
     let moved_from = (put.moves && !created).then_some(row.next_sequence);
     let first_skipped = match moved_from {
         None => created.then_some(room.floor),
@@ -319,6 +324,7 @@ pub(crate) fn remove_consumer(step: &mut Step<'_>, remove: &ConsumerRemove) -> R
 fn remove_from_room(step: &mut Step<'_>, id: &ConsumerId, row: ConsumerRow, room: &mut RoomRow) {
     let shared_with = row.shared_with.clone();
     work_queue::record_removed_consumer(step, room, id, &row);
+    forward::record_position(step, id, &row);
     delete_consumer_rows(step, id, row);
     filter::exclude_room(step, id, room);
     filter::pass_name_on(step, (id, room), &shared_with);
@@ -486,7 +492,7 @@ fn save_and_schedule_retention(
 
 /// Deletes the consumers of a removed room, as far as `budget` allows. Returns whether all are gone.
 pub(crate) fn delete_for_removed_room(rows: &mut dyn Rows, room: RoomId, budget: &mut DeletionBudget) -> bool {
-    if ![ordinal::SET_ASIDE, ordinal::OVERFLOW, ordinal::LEFT_OUT]
+    if ![ordinal::SET_ASIDE, ordinal::OVERFLOW, ordinal::LEFT_OUT, ordinal::FORWARD_POSITION]
         .into_iter()
         .all(|kind| budget.delete(rows, key::range_of_room(kind, room)))
     {

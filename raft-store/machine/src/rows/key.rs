@@ -65,6 +65,7 @@
 //! | 60 | SkipPage: room id, page | `SkipPageRow`: entries that consumers skip | shard |
 //! | 61 | Expiring: time, room id, page | `ExpiringRow`: messages that consumers will skip once they expire | shard |
 //! | 62 | EndedDevice: room id, device id | empty: the room's roster has ended the device | shard |
+//! | 63 | ForwardPosition: room id, handle, 0, name | `UInt64Value`: the first unacknowledged sequence of a forward's removed consumer | shard |
 //! | 70 | RoomState: room id | `RoomStateRow` | shard |
 //! | 71 | Entry: room id, kind, name | `StateEntry`: a key, a lock or a schedule | shard |
 //! | 72 | Change: room id, revision | `ChangesRow`: changes that are kept for watchers | shard |
@@ -231,6 +232,8 @@ pub enum Key<'a> {
     Expiring(u64, RoomId, u64),
     /// Marks a device that a roster event of the room has ended.
     EndedDevice(RoomId, DeviceId),
+    /// The position at which the consumer of a forward was removed, by room, user and name.
+    ForwardPosition(RoomId, &'a str, &'a str),
     /// The counts and sizes of a room's keys, locks and schedules.
     RoomState(RoomId),
     /// A key, a lock or a schedule, by its kind and name.
@@ -351,6 +354,7 @@ pub mod ordinal {
     pub const SKIP_PAGE: u8 = 60;
     pub const EXPIRING: u8 = 61;
     pub const ENDED_DEVICE: u8 = 62;
+    pub const FORWARD_POSITION: u8 = 63;
     pub const ROOM_STATE: u8 = 70;
     pub const ENTRY: u8 = 71;
     pub const CHANGE: u8 = 72;
@@ -454,6 +458,7 @@ impl<'a> Key<'a> {
             Self::Sweep(..) => ordinal::SWEEP,
             Self::WorkDue(..) => ordinal::WORK_DUE,
             Self::LeftOut(..) => ordinal::LEFT_OUT,
+            Self::ForwardPosition(..) => ordinal::FORWARD_POSITION,
             Self::Erasing(..) => ordinal::ERASING,
             Self::Overflow(..) => ordinal::OVERFLOW,
             Self::File(..) => ordinal::FILE,
@@ -544,7 +549,9 @@ impl<'a> Key<'a> {
                 [head, &number(at), &room.0].concat()
             }
             Self::MessageId(room, hash) => [head, &room.0, &hash].concat(),
-            Self::Consumer(room, user, name) | Self::LeftOut(room, user, name) => {
+            Self::Consumer(room, user, name)
+            | Self::LeftOut(room, user, name)
+            | Self::ForwardPosition(room, user, name) => {
                 [head, &room.0, user.as_bytes(), &[0], name.as_bytes()].concat()
             }
             Self::SetAside(room, user, name, shelf, at) => {
@@ -659,6 +666,7 @@ impl<'a> Key<'a> {
             ordinal::SWEEP => Self::Sweep(rest.name()?, rest.name()?, rest.name()?),
             ordinal::WORK_DUE => Self::WorkDue(rest.name()?, rest.name()?, rest.number()?, RoomId(rest.array()?)),
             ordinal::LEFT_OUT => Self::LeftOut(RoomId(rest.array()?), rest.name()?, rest.name()?),
+            ordinal::FORWARD_POSITION => Self::ForwardPosition(RoomId(rest.array()?), rest.name()?, rest.name()?),
             ordinal::ERASING => Self::Erasing(RoomId(rest.array()?), rest.number()?),
             ordinal::OVERFLOW => Self::Overflow(
                 RoomId(rest.array()?),
@@ -767,6 +775,11 @@ pub fn range_of_spans(room: RoomId) -> (Vec<u8>, Vec<u8>) {
 /// Returns the scan bounds for a user's consumers in a room.
 pub fn range_of_consumers(room: RoomId, user: &str) -> (Vec<u8>, Vec<u8>) {
     range_of(&[&[ordinal::CONSUMER], &room.0[..], user.as_bytes(), &[0]].concat())
+}
+
+/// Returns the scan bounds for the positions of a user's removed forwards in a room.
+pub(crate) fn range_of_forward_positions(room: RoomId, user: &str) -> (Vec<u8>, Vec<u8>) {
+    range_of(&[&[ordinal::FORWARD_POSITION], &room.0[..], user.as_bytes(), &[0]].concat())
 }
 
 /// Returns the scan bounds for a user's active devices.

@@ -19,6 +19,7 @@ mod doubt;
 mod envelopes;
 mod files;
 mod filters;
+mod forwards;
 mod gaps;
 mod growth;
 mod id_window;

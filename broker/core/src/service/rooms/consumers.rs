@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use tokio::task::yield_now;
-use unibus_machine::{KEYS_AHEAD_MAX, Machine, StoredDelivery, is_search};
+use unibus_machine::{FORWARD_DEFAULT_START, KEYS_AHEAD_MAX, Machine, StoredDelivery, is_forward, is_search};
 use unibus_proto::code::ErrorCode;
 use unibus_proto::delivery::{ChunkWriter, DeliveryBatch, shown_bytes};
 use unibus_proto::feature::{CLIENT_LEVEL, FEATURE_LEVEL};
@@ -19,10 +19,10 @@ use unibus_proto::log::{
 use unibus_proto::row::RoomRow;
 use unibus_proto::v1::settlement::Outcome as Became;
 use unibus_proto::v1::{
-    AckRequest, AckResponse, Consumer, Delivery, Earliest, ExplainDeliveryRequest, ExplainDeliveryResponse,
-    FetchRequest, FetchResponse, Header, Latest, ListConsumersRequest, ListConsumersResponse, ListDeadRequest,
-    ListDeadResponse, PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse,
-    SealedRun, Settlement, delivery, start_from::From,
+    AckRequest, AckResponse, Consumer, Delivery, ExplainDeliveryRequest, ExplainDeliveryResponse, FetchRequest,
+    FetchResponse, Header, ListConsumersRequest, ListConsumersResponse, ListDeadRequest, ListDeadResponse,
+    PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, SealedRun, Settlement,
+    delivery,
 };
 use unibus_raft_store::Runs;
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
@@ -49,8 +49,6 @@ const CLOCK_SKEW_PAUSE: Duration = Duration::from_millis(50);
 const SCAN_BATCH_SIZE: usize = 1_000;
 /// Maximum number of consumers in a listing that covers all rooms.
 const LISTED_CONSUMERS_MAX: usize = 100;
-/// The start of the name of a forward's consumer.
-const FORWARD_PREFIX: &str = "gate-";
 
 impl AuthorizedConsumer {
     /// Returns the sequence at which the caller became a member; `None` if the room is not encrypted, or the caller is
@@ -114,15 +112,14 @@ impl<E: Env> Service<E> {
         let exists =
             replica.view(|it| it.consumer_shared_with(target.permit.room, &target.user, &target.name)).is_some();
         let mut must_exist = request.must_exist || target.user != target.actor;
-        let is_forward = target.name.as_str().starts_with(FORWARD_PREFIX);
         let start = match request.start.and_then(|start| start.from) {
-            Some(start) => start,
+            Some(start) => self.start_position(&target.permit, start).await,
             None if request.moves => return Err(Failure::invalid("start: not set, but `moves` needs one")),
             // A new webhook would get the room's whole history.
-            None if is_forward && !target.permit.row.until_acked => From::Latest(Latest {}),
-            None => From::Earliest(Earliest {}),
+            None if is_forward(&target.name) && !target.permit.row.until_acked => Ok(FORWARD_DEFAULT_START),
+            None => Ok(target.permit.row.floor),
         };
-        let next_sequence = match self.start_position(&target.permit, start).await {
+        let next_sequence = match start {
             // A start script goes on naming a message that the room has deleted long ago.
             Err(failure) if failure.code == ErrorCode::OutOfRange && exists && !request.moves => {
                 must_exist = true;

@@ -68,6 +68,7 @@ fn one_of_each() -> Vec<(Key<'static>, u8)> {
         (Key::SkipPage(ROOM, 2), 60),
         (Key::Expiring(5, ROOM, 2), 61),
         (Key::EndedDevice(ROOM, DeviceId([3; 16])), 62),
+        (Key::ForwardPosition(ROOM, "alice", "gate-chat"), 63),
         (Key::RoomState(ROOM), 70),
         (Key::Entry(ROOM, 1, "db/host"), 71),
         (Key::Change(ROOM, 7), 72),
