@@ -88,6 +88,27 @@ fn times_and_counts_choose_what_is_shown() {
     assert!(said.err.contains("expected a time before"), "{}", said.err);
 }
 
+#[test]
+fn a_slow_reader_gets_all_messages_before_the_end_time() {
+    let node = Node::start();
+    node.room("ops.log", "");
+    node.room("ops.empty", "");
+    node.ok("room create ops.live --plaintext --ephemeral");
+    // 8 MB is more than a pipe and the buffers of `sub` hold.
+    assert_eq!(node.shell("seq -f %01000g 8000 | u pub ops.log --lines").code, Some(0));
+
+    for (filter, is_ahead) in [("ops.log", true), ("ops.>", true), ("ops.log", false)] {
+        let soon = jiff::Timestamp::now() + jiff::SignedDuration::from_secs(2);
+        let until = if is_ahead { soon.to_string() } else { "0s".to_owned() };
+
+        let sub = format!("u sub '{filter}' --from earliest --until {until} --raw; echo \"exit $?\" >&2");
+        let said = node.shell(&format!("({sub}) | (sleep 4; wc -l)"));
+
+        assert_eq!(said.out.trim(), "8000", "{filter} until {until}: {}", said.err);
+        assert!(said.err.contains("exit 0"), "{filter} until {until}: {}", said.err);
+    }
+}
+
 /// Runs `read` ten times while every new message of `ops.busy` pushes the oldest of its 50 out.
 fn while_retention_moves(node: &Node, read: impl Fn() + Sync) {
     node.ok("room create ops.busy --plaintext --retain-messages 50");

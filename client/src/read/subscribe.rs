@@ -437,6 +437,12 @@ impl Messages {
         !(self.opened.is_empty() && self.received.is_empty())
     }
 
+    /// Returns whether a cancelled call has left decryption unfinished, so that no [position](Self::position) is known.
+    #[doc(hidden)]
+    pub fn is_decrypting(&self) -> bool {
+        self.step.is_some()
+    }
+
     /// Returns the sequence from which to continue reading a stored room after the items that were returned. Returns
     /// `None` if that is unknown: before the room was first seen, and after a cancelled call.
     ///

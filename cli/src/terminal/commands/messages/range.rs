@@ -1,8 +1,12 @@
 //! Resolves the options of `sub` that select which of a room's messages to show.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use unibus_client::{Client, Start};
+use unibus_client::{Client, Messages, Start};
+use unibus_proto::id::RoomId;
+use unibus_proto::subject::SubjectFilter;
+use unibus_proto::v1::RoomRole;
 
 use crate::base::exit::{Failure, Result};
 use crate::base::output::Output;
@@ -23,7 +27,7 @@ pub struct MessageRange {
     pub until_end: bool,
     /// If set, messages stored at this time or later are omitted. In milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
-    /// If set, the command ends after running this long.
+    /// If set, the command runs this long, and then ends once it has printed its [`Backlog`].
     pub stop_after: Option<Duration>,
 }
 
@@ -62,8 +66,60 @@ impl MessageRange {
             let ms = resolve("--until", until, Disambiguation::Second)?;
             range.until_ms = Some(ms);
             range.until_end |= ms <= now_ms;
-            range.stop_after = ms.checked_sub(now_ms).map(|left| Duration::from_millis(left) + LOG_TIME_LAG_MAX);
+            range.stop_after = (!range.until_end).then(|| Duration::from_millis(ms - now_ms) + LOG_TIME_LAG_MAX);
         }
         Ok(range)
+    }
+}
+
+/// The entries that a live subscription must still deliver after the time of `--until` has passed.
+#[derive(Default)]
+pub struct Backlog {
+    /// The last sequence to deliver in each stored room. `None` until the first update.
+    heads: Option<BTreeMap<RoomId, u64>>,
+}
+
+impl Backlog {
+    /// Looks up the rooms that `filter` selects. The first call fixes the end of each room. Later calls give up the
+    /// entries that can no longer be read, for example because their room was removed.
+    pub async fn update(&mut self, client: &Client, filter: &SubjectFilter) -> Result<()> {
+        let rooms = match filter.as_subject() {
+            Some(subject) => vec![client.room(subject).await?],
+            None => {
+                // The list also has rooms to which the caller may only publish.
+                let listed = client.list_rooms(Some(filter)).await?;
+                listed.into_iter().filter(|room| room.own_role() != RoomRole::Unspecified).collect()
+            }
+        };
+
+        let mut heads = BTreeMap::new();
+        for room in rooms {
+            let Ok(id) = RoomId::from_bytes(&room.room_id) else { continue };
+            let head = match &self.heads {
+                Some(earlier) => earlier.get(&id).map_or(0, |head| room.head.min(*head)),
+                None => room.head,
+            };
+            if head > 0 && room.head >= room.floor && room.policy.is_none_or(|policy| policy.persist) {
+                heads.insert(id, head);
+            }
+        }
+        self.heads = Some(heads);
+        Ok(())
+    }
+
+    /// Gives up the rooms in which the idle subscription `messages` has no position. The user got access to such a room
+    /// after the subscription began, and all its entries lie before the start.
+    pub fn skip_rooms_without_position(&mut self, messages: &Messages) {
+        if let Some(heads) = &mut self.heads
+            && !messages.is_decrypting()
+        {
+            heads.retain(|room, _| messages.position(*room).is_some());
+        }
+    }
+
+    /// Returns whether `messages` has returned the whole backlog. The result is false before the first update.
+    pub fn is_delivered_by(&self, messages: &Messages) -> bool {
+        let Some(heads) = &self.heads else { return false };
+        heads.iter().all(|(room, head)| messages.position(*room).is_some_and(|next| next.0 > *head))
     }
 }

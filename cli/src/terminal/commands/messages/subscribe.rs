@@ -9,7 +9,7 @@ use unibus_client::{Client, Error, Item, MessageRef, Messages, Reason, Subscribe
 use unibus_proto::code::ErrorCode;
 use unibus_proto::id::RoomId;
 
-use super::range::MessageRange;
+use super::range::{Backlog, MessageRange};
 use super::sink::{MessageForm, Sink};
 use crate::base::exit::{Failure, Result};
 use crate::base::output::{Output, count};
@@ -25,6 +25,9 @@ use crate::terminal::reader::{self, Reader};
 /// Time added to `--timeout` before the command stops waiting for the subscription, so that the SDK can time out first
 /// and report the reason.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
+/// Time between the first two updates of the [`Backlog`]. It doubles with each update, because an update interrupts the
+/// subscription, which may need longer to reconnect.
+const BACKLOG_UPDATE_PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Runs `sub`, which subscribes to the rooms that match a filter and prints their messages.
 pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
@@ -69,11 +72,10 @@ pub async fn run(args: &SubArgs, global: &Global, out: Output) -> Result<()> {
     // Messages may arrive at any time, so the wait is limited only on request.
     let is_bounded = args.count.is_some() && is_option_given("--timeout", std::env::args_os());
     let ended = tokio::select! {
-        ended = printer.run(&bus, args, out) => ended,
+        ended = printer.run(&bus, &client, args, range.stop_after, out) => ended,
         () = sleep_or_forever(is_bounded.then_some(global.timeout)) => {
             Err(too_few_messages_error(&printer.sink, args, global))
         }
-        () = sleep_or_forever(range.stop_after) => Ok(()),
         () = &mut stop => Err(Failure::interrupted()),
         () = reader::wait_until_closed(reader.as_ref()) => Err(broken_pipe_failure()),
     };
@@ -156,16 +158,48 @@ struct SubscriptionPrinter {
 }
 
 impl SubscriptionPrinter {
-    async fn run(&mut self, bus: &Unibus, args: &SubArgs, out: Output) -> Result<()> {
+    /// Prints items until the subscription ends or a limit is reached. After `stop_after`, it still prints the messages
+    /// of the range that are stored by then. Not cancel safe: a file may be printed in part.
+    async fn run(
+        &mut self,
+        bus: &Unibus,
+        client: &Client,
+        args: &SubArgs,
+        stop_after: Option<Duration>,
+        out: Output,
+    ) -> Result<()> {
         let mut uncertified = BTreeSet::new();
         let mut received = BTreeMap::<RoomId, u64>::new();
+        let mut backlog = Backlog::default();
+        let mut update_due = Box::pin(sleep_or_forever(stop_after));
+        let mut update_pause = BACKLOG_UPDATE_PAUSE_MIN;
+        let mut is_caught_up = false;
+        let mut is_idle_since_update = false;
         loop {
             let is_waiting = !self.messages.has_more();
             if is_waiting {
                 // Readers see each message at once, but a flood is written in large pieces.
                 self.sink.flush()?;
+                if backlog.is_delivered_by(&self.messages) {
+                    return Ok(());
+                }
             }
-            let next = self.messages.next_item().await;
+            let next = tokio::select! {
+                biased;
+                () = &mut update_due => {
+                    if is_idle_since_update {
+                        backlog.skip_rooms_without_position(&self.messages);
+                    }
+                    Box::pin(backlog.update(client, &args.filter)).await?;
+                    is_idle_since_update = is_caught_up;
+                    update_due.set(sleep_or_forever(Some(update_pause)));
+                    update_pause = update_pause.saturating_mul(2);
+                    continue;
+                }
+                next = self.messages.next_item() => next,
+            };
+            is_idle_since_update = false;
+            is_caught_up |= matches!(next, Some(Ok((Item::CaughtUp, _))));
             if is_waiting {
                 self.outage_reporter.end_outage();
             }
