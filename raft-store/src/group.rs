@@ -119,8 +119,6 @@ pub struct GroupStatus {
     /// A log index and the hash of the state machine's rows at that index, used to compare replicas. The index is the
     /// newest applied multiple of 256.
     pub state_hash: (u64, [u8; 32]),
-    /// Ids of the damaged sealed segments on this node. Reads are verified and never return the damaged parts.
-    pub damaged_segments: Vec<u64>,
 }
 
 /// The handle of a group; cheap to clone.
@@ -313,7 +311,6 @@ impl<E: Env> Group<E> {
             voters: metrics.membership_config.voter_ids().collect(),
             matched: replication.map(|(id, matched)| (*id, index(*matched))).collect(),
             state_hash: (hashed, hash.0),
-            damaged_segments: self.0.replica.segments.damaged(),
         }
     }
 

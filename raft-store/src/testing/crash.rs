@@ -118,15 +118,6 @@ impl CrashDisk {
         self.state().names.keys().cloned().collect()
     }
 
-    /// Replaces the bytes of a file, durably.
-    pub fn overwrite(&self, path: &Path, bytes: &[u8]) {
-        let mut state = self.state();
-        let id = state.file_id_of(path).expect("the file is there");
-        let content = state.content(id);
-        content.current = bytes.to_vec();
-        content.sync();
-    }
-
     /// Returns the number of operations so far that modified the disk or tried to.
     pub fn operations(&self) -> u64 {
         self.state().operations

@@ -52,14 +52,6 @@ struct DirectoryListing {
 }
 
 impl<E: Env> Wal<E> {
-    /// True if `dir` holds a WAL.
-    pub async fn exists(env: &E, dir: &Path) -> Result<bool, WalError> {
-        if !env.disk().exists(dir).await.map_err(WalError::io("look for WAL", dir))? {
-            return Ok(false);
-        }
-        Ok(!list_wal_directory(env, dir).await?.generations.is_empty())
-    }
-
     /// Creates an empty WAL in `dir`; durable when this returns. A crash before that leaves no WAL.
     pub async fn create(env: &E, dir: &Path, cluster: ClusterId, config: &WalConfig) -> Result<(), WalError> {
         let disk = env.disk();

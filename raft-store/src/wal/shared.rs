@@ -76,8 +76,6 @@ pub struct WalStats {
     pub longest_sync: Duration,
     /// How long the current write has been running, or `None` if there is none.
     pub in_flight: Option<Duration>,
-    /// Payload bytes that are queued and not yet synced.
-    pub queued_bytes: usize,
     /// Number of WAL files in use.
     pub files: usize,
     /// Number of files that were recycled after all groups had purged their entries from them.
@@ -252,9 +250,8 @@ impl<E: Env> Shared<E> {
 
     pub fn stats(&self) -> WalStats {
         let meter = lock(&self.meter);
-        let queued_bytes = self.config.queue_bytes.saturating_sub(self.queue_permits.available_permits());
         let in_flight = meter.write_started_at.map(|started| started.elapsed());
-        WalStats { queued_bytes, in_flight, files: lock(&self.files).len(), ..meter.stats.clone() }
+        WalStats { in_flight, files: lock(&self.files).len(), ..meter.stats.clone() }
     }
 
     /// Evicts cached payloads that are already on disk, until the cache is within its limit. The oldest payloads across

@@ -379,8 +379,6 @@ async fn creating_twice_and_opening_nothing_are_refused() {
     assert!(matches!(twice, Err(WalError::Exists { .. })), "{twice:?}");
     let nothing = Wal::open(&env, Path::new("/elsewhere"), CLUSTER, small()).await.expect_err("nothing there");
     assert!(nothing.to_string().contains("heals"), "{nothing}");
-    assert!(!Wal::exists(&env, Path::new("/elsewhere")).await.expect("can be asked"));
-    assert!(Wal::exists(&env, Path::new(DIR)).await.expect("can be asked"));
 }
 
 #[tokio::test(start_paused = true)]

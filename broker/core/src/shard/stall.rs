@@ -129,7 +129,6 @@ mod tests {
             voters: Vec::new(),
             matched: BTreeMap::new(),
             state_hash: (0, [0; 32]),
-            damaged_segments: Vec::new(),
         }
     }
 

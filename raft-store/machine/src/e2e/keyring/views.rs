@@ -10,15 +10,9 @@ use unibus_proto::v1::StoredKeyring;
 use super::decode_keyring_terms;
 use crate::apply::Machine;
 use crate::key::{self, Key, ordinal};
-use crate::level::KEYRINGS_LEVEL;
 use crate::rows;
 
 impl Machine {
-    /// Returns whether the shard's feature level supports keyrings. Call it only on a shard.
-    pub fn knows_keyrings(&self) -> bool {
-        self.group_row().feature_level >= KEYRINGS_LEVEL
-    }
-
     /// Returns a keyring together with the copies of its secret that are encrypted for the devices in `readers`. Call
     /// it only on a shard.
     pub fn keyring(&self, room: RoomId, id: &[u8; 32], readers: &[DeviceId]) -> Option<StoredKeyring> {
