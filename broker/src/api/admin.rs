@@ -126,7 +126,7 @@ async fn show_metrics(State(probed): State<Probed>) -> Response {
         return (StatusCode::SERVICE_UNAVAILABLE, format!("{}\n", probed.not_ready().join("\n"))).into_response();
     };
     let (sample, attention) = futures::future::join(probe.sample(), probe.attention()).await;
-    match metrics::render_with(&sample, &attention) {
+    match metrics::render(&sample, &attention) {
         Ok(text) => {
             let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
             ([(header::CONTENT_TYPE, kind)], text).into_response()

@@ -61,13 +61,8 @@ type Labels = [(&'static str, String); 1];
 type FloatGauge = Gauge<f64, AtomicU64>;
 type IntegerGauge = Gauge<i64, AtomicI64>;
 
-/// Renders a sample as OpenMetrics text.
-pub fn render(sample: &Sample) -> Result<String, fmt::Error> {
-    render_with(sample, &ListAttentionResponse::default())
-}
-
 /// Renders a sample as OpenMetrics text, with the number of problems of each kind in the list "Needs attention".
-pub fn render_with(sample: &Sample, list: &ListAttentionResponse) -> Result<String, fmt::Error> {
+pub fn render(sample: &Sample, list: &ListAttentionResponse) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("unibus");
     let status = &sample.status;
     let build = Family::<Labels, IntegerGauge>::default();
@@ -372,7 +367,7 @@ mod tests {
         let figures = Figures { consumers, rooms, filters: vec![("ops.*".parse().expect("a filter"), 3)] };
         let sample = Sample { figures, peers, disk_days_left: Some(12.5), ..Sample::default() };
         sample.fsyncs.observe(std::time::Duration::from_millis(3));
-        let text = render(&sample).expect("rendered");
+        let text = render(&sample, &ListAttentionResponse::default()).expect("rendered");
         let room = r#"room="a\"} 1\nunibus_ready 0\\""#;
         for line in [
             &*format!("unibus_consumer_waiting{{{room},user=\"alice\",consumer=\"work\"}} 7"),
@@ -419,7 +414,7 @@ mod tests {
         };
         let certificates = vec![("peer".into(), 86_400), ("client".into(), -1)];
         let sample = Sample { status, wal_bytes_total: 4711, counted, certificates, ..Sample::default() };
-        let text = render(&sample).expect("rendered");
+        let text = render(&sample, &ListAttentionResponse::default()).expect("rendered");
         for line in [
             "unibus_build_info{version=\"1.2.3\"} 1",
             "unibus_group_applied_index{group=\"meta\"} 7",

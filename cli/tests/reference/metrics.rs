@@ -22,7 +22,7 @@ fn scrape() -> String {
     sample.figures.rooms.push(RoomFigures { subject: "ops.backup".into(), silent_ms: 1 });
     sample.figures.filters.push(("ops.*".parse().expect("a filter"), 1));
     let list = ListAttentionResponse { totals: vec![AttentionTotal::default()], ..ListAttentionResponse::default() };
-    metrics::render_with(&sample, &list).expect("renders")
+    metrics::render(&sample, &list).expect("renders")
 }
 
 /// The comments with this prefix, by the name of their metric without the suffixes of counters and histograms.

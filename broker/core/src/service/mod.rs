@@ -44,7 +44,7 @@ use cluster::bundle::LoadedBundle;
 use figures::ScrapeState;
 pub use opening::Authorized;
 use opening::journals::Journals;
-pub use parts::{NoVitals, ServiceParts, Vitals};
+pub use parts::{ServiceParts, Vitals};
 use people::access::BriefPages;
 pub use people::auth::Caller;
 use people::auth::TokenCache;

@@ -59,22 +59,3 @@ pub trait Vitals: Send + Sync + 'static {
         ReplicaStatus::default()
     }
 }
-
-/// [`Vitals`] without measurements, for tests and simulations.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct NoVitals;
-
-impl Vitals for NoVitals {
-    fn disk_used_bytes(&self) -> u64 {
-        0
-    }
-    fn disk_free_bytes(&self) -> u64 {
-        0
-    }
-    fn last_fsync_us(&self) -> u64 {
-        0
-    }
-    fn not_ready(&self) -> Vec<String> {
-        Vec::new()
-    }
-}
