@@ -103,11 +103,6 @@ impl Selector {
         };
         audiences.into_iter().flatten()
     }
-
-    /// Returns whether the subscriber needs a message with these headers.
-    pub fn selects(self, headers: &[Header]) -> bool {
-        audiences(headers).any(|audience| self.audiences().any(|own| own == audience))
-    }
 }
 
 /// Returns the recipients for whom a request-reply message with these headers is intended: a requester, one replier, or
@@ -168,7 +163,7 @@ mod tests {
         let reached = |pairs: &[(&str, &String)]| {
             let headers: Vec<_> =
                 pairs.iter().map(|&(name, value)| Header { name: name.into(), value: value.clone() }).collect();
-            selectors.map(|selector| selector.selects(&headers))
+            selectors.map(|selector| audiences(&headers).any(|to| selector.audiences().any(|own| own == to)))
         };
 
         assert_eq!(reached(&[(ASK, &id)]), [false, false, true, true]);
