@@ -57,11 +57,6 @@ impl NodeProcess {
         self.life
     }
 
-    /// True if it was started, and the harness has not ended it.
-    pub fn runs(&self) -> bool {
-        self.child.is_some()
-    }
-
     /// Path of its log.
     pub fn log_path(&self) -> PathBuf {
         self.program.folder.join("log")
