@@ -8,8 +8,6 @@
 /// nodes know.
 pub const KEYRINGS_LEVEL: u32 = 8;
 
-/// The feature level that enables message ids.
-pub const IDS_LEVEL: u32 = 9;
 /// The feature level from which each Raft group records the restores that it has gone through.
 pub const RESTORES_LEVEL: u32 = 9;
 /// The level from which segments are rewritten, deleted bytes are wiped, and messages can be erased.
@@ -29,9 +27,6 @@ pub const SIGNED_ROOMS_LEVEL: u32 = 11;
 /// The feature level that enables keys, locks and schedules.
 pub const STATE_LEVEL: u32 = 12;
 
-/// The feature level that extends message ids: batches and schedules can have one, an id can carry a content digest and
-/// an alias, and clients can look an id up.
-pub const BATCH_IDS_LEVEL: u32 = 13;
 /// The feature level from which writers also encrypt their keyrings for invited users who have not joined yet.
 pub const INVITEES_LEVEL: u32 = 13;
 /// The feature level from which waiting jobs no longer block new deliveries, and consumers can have rate limits. From

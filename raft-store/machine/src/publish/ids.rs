@@ -188,7 +188,7 @@ impl ScopedId<'_> {
         claim
     }
 
-    /// Below [`IDS_LEVEL`], clients deduplicate a message by sending it through a producer that stands in for its id.
+    /// Below feature level 9, clients deduplicate a message by sending it through a producer that stands in for its id.
     /// Returns that producer, if the room still remembers it.
     fn legacy_producer(&self, rows: &dyn Rows) -> Option<(ProducerId, ProducerRow)> {
         let producer = ProducerId::from_bytes(&self.sent.producer_id).ok()?;
