@@ -499,7 +499,7 @@ fn every_row() {
     check("row-member-revocation", &row::MemberRow { revocation: 5, ..member });
     check("row-epoch-bump", &v1::EpochBump { epoch: 2, from_sequence: 7, user: "bob".into() });
     check("row-revocation", &row::RevocationRow { number: 5, only_keyrings: false });
-    check("row-roster", &row::RosterRow { entry: Some(ex::roster_entry()) });
+    check("row-roster", &row::RosterRow { entry: Some(ex::roster_entry()), watch_floor: 0 });
     check("row-producer", &ex::producer_row());
     check("row-answers", &ex::answers_row());
     check("row-producer-count", &row::ProducerCountRow { count: 64 });

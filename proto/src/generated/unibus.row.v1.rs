@@ -621,6 +621,9 @@ pub struct MemberRow {
     /// The highest effective role, since a restore has lost a removal (UNSPECIFIED) or a demotion. Not set = no bar.
     #[prost(enumeration = "super::super::v1::RoomRole", optional, tag = "6")]
     pub barred_to: ::core::option::Option<i32>,
+    /// The lowest position from which the member may watch the room's state, because earlier changes are hidden; 0 = any.
+    #[prost(uint64, tag = "7")]
+    pub watch_floor: u64,
 }
 /// shard: a roster event, by room and height.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -628,6 +631,9 @@ pub struct RosterRow {
     /// The event with its proof and place.
     #[prost(message, optional, tag = "1")]
     pub entry: ::core::option::Option<super::super::v1::RosterEntry>,
+    /// For a removal with a returning key: the member's `watch_floor`, which the user gets back with that key.
+    #[prost(uint64, tag = "2")]
+    pub watch_floor: u64,
 }
 /// shard: a producer of a room.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -105,3 +105,5 @@ pub const AUDIT_MEMBERS_LEVEL: u32 = 15;
 pub const KEY_HOLDERS_LEVEL: u32 = 15;
 /// The feature level from which a run is one record, ids and headers can be keyed hashes, and readers get ids.
 pub const ENVELOPES_LEVEL: u32 = 15;
+/// The feature level from which a room that hides its history serves a new member no earlier changes of its state.
+pub const WATCH_FLOORS_LEVEL: u32 = 15;

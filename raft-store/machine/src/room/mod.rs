@@ -87,7 +87,7 @@ pub(crate) fn create_room(step: &mut Step<'_>, create: RoomCreate) -> Result<Com
     step.group.rooms += 1;
     step.events.push(Event::RoomCreated { room });
     let sequence = append_roster_event(step, room, &mut row, 0, event, actor.clone());
-    put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence);
+    put_member(step, room, creation.creator, RoomRole::Admin, &creation.fingerprint, sequence, 0);
     filter::create_matching_consumers(step, (room, &mut row), None);
     save_with_retention(step, room, row);
 
@@ -150,7 +150,7 @@ fn apply_roster_change(
         Place::Next => append_roster_event(step, room, &mut row, change.height, event, actor),
         Place::AtCreation => {
             let entry = RosterEntry { event: Some(event), actor: Some(actor), sequence: 0 };
-            rows::put(step.rows, &Key::Roster(room, change.height), &RosterRow { entry: Some(entry) });
+            rows::put(step.rows, &Key::Roster(room, change.height), &RosterRow { entry: Some(entry), watch_floor: 0 });
             row.spare_admin_at_creation = true;
             Sequence(0)
         }
@@ -160,12 +160,16 @@ fn apply_roster_change(
     let may_give_access = matches!(change.effect, RosterEffect::Add { .. } | RosterEffect::Role { .. });
     match change.effect {
         RosterEffect::Add { user, role, fingerprint } => {
-            put_member(step, room, user.clone(), role, &fingerprint, sequence);
+            let watch_floor = state::joins::watch_floor_at_join(step, (room, &row), &user, &fingerprint);
+            put_member(step, room, user.clone(), role, &fingerprint, sequence, watch_floor);
             invitees::settle_joined_invitee(step, (room, &row), &user, None);
             filter::create_matching_consumers(step, (room, &mut row), Some(&user));
             filter::create_work_queue_consumers(step, (room, &mut row), Some(&user));
         }
         RosterEffect::End { user, .. } => {
+            if !document.returning_key.is_empty() {
+                state::joins::keep_watch_floor(step, (room, &row), &user);
+            }
             rows::delete(step.rows, &Key::Member(room, user.as_str()));
             step.events.push(Event::MemberChanged { room, user, role: None });
         }
@@ -220,7 +224,7 @@ fn append_roster_event(
     actor: ActorProof,
 ) -> Sequence {
     let entry = RosterEntry { event: Some(event), actor: Some(actor), sequence: row.next_sequence };
-    rows::put(step.rows, &Key::Roster(room, height), &RosterRow { entry: Some(entry.clone()) });
+    rows::put(step.rows, &Key::Roster(room, height), &RosterRow { entry: Some(entry.clone()), watch_floor: 0 });
     let mut appender = Appender::default();
     let sequence = appender.push(row, step.now(), delivery::Entry::Roster(entry));
     appender.finish(step, room, row);
@@ -242,11 +246,13 @@ fn put_member(
     role: RoomRole,
     fingerprint: &[u8; 32],
     since: Sequence,
+    watch_floor: u64,
 ) {
     let row = MemberRow {
         role: role.into(),
         key_fingerprint: fingerprint.to_vec().into(),
         since_sequence: since.0,
+        watch_floor,
         ..MemberRow::default()
     };
     rows::put(step.rows, &Key::Member(room, user.as_str()), &row);

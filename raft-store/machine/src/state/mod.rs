@@ -3,12 +3,14 @@
 //! This file gives out revisions, and keeps the entries with their totals and deadlines. `write.rs` decides a write,
 //! and `writers.rs` remembers its answer. `history.rs` keeps changes for watchers, `due.rs` handles deadlines,
 //! `schedule.rs` fires schedules, and `fired.rs` remembers their occurrences. `orphans.rs` pauses the locks of removed
-//! rooms, and `suspension.rs` stops and resumes schedules. `views.rs` reads, and `check.rs` has the invariants.
+//! rooms, and `suspension.rs` stops and resumes schedules. `joins.rs` hides earlier changes from new members.
+//! `views.rs` reads, and `check.rs` has the invariants.
 
 mod check;
 mod due;
 mod fired;
 mod history;
+pub(crate) mod joins;
 pub(crate) mod orphans;
 mod schedule;
 pub(crate) mod suspension;

@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 
 use prost::Message;
-use unibus_proto::id::RoomId;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::limits::PAGE_BYTES_MAX;
 use unibus_proto::row::ChangesRow;
 use unibus_proto::v1::{GetStateResponse, ListStateResponse, StateEntry, StateKind, WatchStateResponse};
@@ -93,6 +93,23 @@ impl Machine {
             answer.position = last;
         }
         answer
+    }
+
+    /// Like [`state_changes`](Self::state_changes), but answers with a reset if the room hides changes after `after` from
+    /// `user`, who has joined later. It does not check that the user may read the room.
+    pub fn state_changes_for(
+        &self,
+        room: RoomId,
+        user: &Handle,
+        kind: StateKind,
+        prefix: &str,
+        after: u64,
+    ) -> WatchStateResponse {
+        if self.member(room, user).is_some_and(|member| after < member.watch_floor) {
+            let position = self.state_position().max(self.revision_before_creation(room));
+            return WatchStateResponse { position, is_reset: true, ..WatchStateResponse::default() };
+        }
+        self.state_changes(room, kind, prefix, after)
     }
 
     /// Lists all keys, locks and schedules of a room, including expired ones that are still stored. Call it only on a

@@ -375,6 +375,84 @@ fn a_position_from_an_earlier_room_of_the_subject_is_reset() {
     assert!(!changes(scene.log.machine.state_page(later, StateKind::Key, "", "").position).is_reset);
 }
 
+/// Returns the number of changes of keys that `person` gets after a position, or `None` for a reset.
+fn watched_by(scene: &Scene, person: &Person, after: u64) -> Option<usize> {
+    let answer = scene.log.machine.state_changes_for(room_id(ROOM), &person.handle, StateKind::Key, "", after);
+    assert!(!answer.is_reset || answer.changes.is_empty());
+    (!answer.is_reset).then_some(answer.changes.len())
+}
+
+/// Replaces the sealed value of a key, and returns the new revision.
+fn rotate_secret(scene: &mut Scene, keyring: [u8; 32]) -> u64 {
+    let answer = scene.write(sealed(keyring, scene.log.machine.state_position()));
+    assert_eq!(answer.outcome(), WriteOutcome::Done);
+    answer.revision
+}
+
+/// Returns an encrypted room in which a secret was put and replaced before Carol joined, with Carol and both revisions.
+fn joined_after_rotation(log: Log, share_history: bool) -> (Scene, Person, [u64; 2]) {
+    let mut scene = Scene::in_shard(log, RoomPolicy { encrypt: true, share_history, ..PLAIN });
+    let keyring = scene.keyring(true);
+    let revisions = [rotate_secret(&mut scene, keyring), rotate_secret(&mut scene, keyring)];
+    let carol = Person::new("carol");
+    scene.log.add_member(&scene.alice, ROOM, &carol, RoomRole::Reader);
+    (scene, carol, revisions)
+}
+
+#[test]
+fn a_later_member_watches_only_from_the_join() {
+    let (mut scene, carol, [old, current]) = joined_after_rotation(Log::newest_shard(), false);
+    let keyring = scene.keyring(true);
+    rotate_secret(&mut scene, keyring);
+
+    for before_join in [0, old - 1, old] {
+        assert_eq!(watched_by(&scene, &carol, before_join), None);
+    }
+    assert_eq!(watched_by(&scene, &carol, current), Some(1));
+    assert_eq!(watched_by(&scene, &scene.bob, 0), Some(3));
+}
+
+#[test]
+fn a_later_member_watches_earlier_changes_if_history_is_shared_or_the_log_is_old() {
+    for (log, share_history) in [(Log::newest_shard(), true), (Log::shard_at(14), false)] {
+        let (scene, carol, _) = joined_after_rotation(log, share_history);
+        assert_eq!(watched_by(&scene, &carol, 0), Some(2));
+    }
+}
+
+#[test]
+fn a_later_member_keeps_the_place_through_a_new_role_or_key_but_not_a_removal() {
+    let (mut scene, carol, [old, current]) = joined_after_rotation(Log::newest_shard(), false);
+    let keyring = scene.keyring(true);
+    rotate_secret(&mut scene, keyring);
+    let rekeyed = Person { handle: carol.handle.clone(), ..Person::new("carol-rekeyed") };
+    let watched = |scene: &Scene| [old, current].map(|after| watched_by(scene, &carol, after));
+    let remove_and_add = |scene: &mut Scene, returning_key: Bytes| {
+        scene.log.roster(&scene.alice, ROOM, |event| {
+            event.set_op(RosterOp::Remove);
+            event.subject_user = "carol".into();
+            event.returning_key = returning_key;
+        });
+        assert!(scene.log.machine.member(room_id(ROOM), &carol.handle).is_none());
+        scene.log.add_member(&scene.alice, ROOM, &rekeyed, RoomRole::Member);
+        assert!(scene.log.machine.member(room_id(ROOM), &carol.handle).is_some());
+    };
+
+    scene.log.roster(&scene.alice, ROOM, |event| {
+        event.set_op(RosterOp::Role);
+        event.subject_user = "carol".into();
+        event.set_role(RoomRole::Member);
+    });
+    assert_eq!(scene.log.machine.member(room_id(ROOM), &carol.handle).unwrap().role(), RoomRole::Member);
+    assert_eq!(watched(&scene), [None, Some(1)]);
+
+    remove_and_add(&mut scene, rekeyed.fingerprint());
+    assert_eq!(watched(&scene), [None, Some(1)]);
+
+    remove_and_add(&mut scene, Bytes::new());
+    assert_eq!(watched(&scene), [None, None]);
+}
+
 #[test]
 fn pages_have_every_key_of_a_prefix_once() {
     let mut scene = Scene::new();

@@ -174,8 +174,11 @@ impl<E: Env> Service<E> {
         drop(request.room_id);
         let permit = self.permit(caller, &RoomLookup::Id(room), Action::Read).await?;
         require_readable_kind(caller, &permit, kind)?;
+        let (user, _) = caller.user()?;
         let read = |after| {
-            self.read_state(caller, &permit, |machine| machine.state_changes(permit.room, kind, &request.prefix, after))
+            self.read_state(caller, &permit, |machine| {
+                machine.state_changes_for(permit.room, user, kind, &request.prefix, after)
+            })
         };
 
         // Applied changes need no barrier. Their absence does, and so does a position that this replica has not
