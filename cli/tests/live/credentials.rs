@@ -180,7 +180,8 @@ fn jobs_that_a_late_worker_sets_aside_need_attention_until_their_keys_are_given(
 
     let said = shell(&node, "svc consume jobs.in w --until-empty -- cat");
 
-    assert_eq!((said.code, &*said.out), (Some(0), "after"), "{}", said.err);
+    assert_eq!((said.code, &*said.out), (Some(3), "after"), "{}", said.err);
+    assert!(said.err.contains("2,000 messages from outside the membership set aside"), "{}", said.err);
     assert_eq!(said.err.matches("warning: ").count(), 1, "{}", said.err);
     assert!(ok(&node, "svc consumer list jobs.in --json").contains("\"set_aside\":2000"));
     let checked = shell(&node, "svc check consumer jobs.in w");

@@ -65,6 +65,11 @@ fn bodies_that_are_left_out_are_said() {
     assert!(said.out.is_empty() && said.err.contains("cannot be decrypted yet"), "{}{}", said.out, said.err);
     let why = node.ok("--profile d2 explain team.secrets 1 --consumer w");
     assert!(why.starts_with("waiting: a worker deferred it") && why.contains("[KEY_PENDING]"), "{why}");
+
+    node.ok("consumer put team.secrets once --from earliest");
+    let said = node.shell("u --profile d2 consume team.secrets once --count 1 -- cat");
+    assert_eq!((said.code, &*said.out), (Some(3), ""), "{}", said.err);
+    assert!(said.err.contains("not every counted job was finished"), "{}", said.err);
 }
 
 #[test]

@@ -426,12 +426,12 @@ pub struct ConsumeArgs {
     ///
     /// If unfinished messages remain when --until-empty ends the worker, it prints how many there are and exits with
     /// code 3. A message is unfinished if it is waiting for a retry, is being processed by another worker, is a dead
-    /// letter, or is held back because the consumer is paused. If messages are delayed only by the consumer's --rate,
-    /// the worker waits for them instead of exiting.
+    /// letter, was set aside because it cannot be decrypted, or is held back because the consumer is paused. If
+    /// messages are delayed only by the consumer's --rate, the worker waits for them instead of exiting.
     #[arg(long)]
     pub until_empty: bool,
 
-    /// Exit after this many messages. The exit code is 3 if one of them has failed
+    /// Exit after this many messages. The exit code is 3 if one of them has failed or cannot be decrypted yet
     #[arg(long, value_name = "MESSAGES", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
 

@@ -175,7 +175,7 @@ impl OutcomeCounts {
     }
 
     fn are_all_done(&self) -> bool {
-        self.awaiting_retry.is_empty() && self.dead == 0
+        self.awaiting_retry.is_empty() && self.dead == 0 && self.undecryptable.is_empty()
     }
 
     fn summary(&self) -> String {
@@ -502,6 +502,9 @@ impl ConsumeRun {
         if state.dead > 0 {
             left.push(count(state.dead.into(), "dead letter"));
         }
+        if state.set_aside > 0 {
+            left.push(format!("{} from outside the membership set aside", count(state.set_aside, "message")));
+        }
         let is_held_back = state.paused && state.undelivered > 0;
         if left.is_empty() && !is_held_back {
             return Ok(());
@@ -514,6 +517,10 @@ impl ConsumeRun {
             _ if state.paused => {
                 format!("the consumer is paused; to resume it: unibusctl consumer resume {subject} {name}{owner}")
             }
+            0 if state.set_aside > 0 => format!(
+                "an admin of the room can have them delivered: unibusctl room member share {subject} {} --all-history",
+                self.bus.identity().handle
+            ),
             0 => format!("unibusctl consumer list {subject}{owner}"),
             _ => format!("unibusctl consumer retry {subject} {name}{owner}"),
         };
