@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use unibus_client::{ErrorCode, Job, JobOutcome, Jobs, LeasedJob, Message, Position};
 use unibus_proto::id::ConsumerName;
 use unibus_proto::limits::{BODY_BYTES_MAX, CONSUMERS_PER_USER_MAX, DELAY_MS_MAX, UNACKED_MAX};
+use unibus_proto::request::TO;
 use unibus_proto::subject::Subject;
 use unibus_proto::v1::ConsumerSettings;
 
@@ -301,18 +302,24 @@ fn lost_jobs_problem(step: &str, lost: Vec<String>, count: usize) -> Problem {
 /// Sends the body as a request to one of a room's repliers, and returns the reply. A failed service gives 502.
 pub async fn ask_replier(State(gate): State<Arc<Gate>>, Path(room): Path<String>, request: Request) -> HandlerResult {
     let room = parse_subject(&room)?;
-    gate.authorize(request.headers(), Action::Publish, &room)?;
+    let token = gate.authorize(request.headers(), Action::Publish, &room)?;
     gate.authorize(request.headers(), Action::Subscribe, &room)?;
     let (parts, body) = request.into_parts();
     let mut options = QueryOptions::of(&parts.uri)?;
     let wait = options.take("wait", parse::positive_duration)?.unwrap_or(ASK_WAIT_DEFAULT).min(WAIT_MAX);
     let fail_fast = options.flag("fail_fast")?;
     options.finish("fail_fast, wait")?;
+    let headers = publish::build_message_headers(&parts.headers, &token.name)?;
+    if headers.iter().any(|header| header.name == TO) {
+        return Err(Problem::invalid(format!(
+            "header message-{TO}: a request cannot have an addressee, because it goes to any free replier"
+        )));
+    }
     let held = gate.memory.read(&parts.headers, body, BODY_BYTES_MAX).await?;
 
     let found = gate.rooms.get(&room).await?;
     let asking = unibus_client::RequestOptions::from(wait).fail_fast(fail_fast);
-    let reply = found.bus.request(room.as_str(), Message::new(held.bytes.clone()), asking).await;
+    let reply = found.bus.request(room.as_str(), Message { headers, body: held.bytes.clone() }, asking).await;
     let reply = reply.map_err(|error| request_failure(error, &format!("ask {room}")))?;
     let mut value = describe(&reply.message, None);
     value["failed"] = false.into();

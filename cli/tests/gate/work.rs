@@ -232,6 +232,21 @@ fn the_handle_of_a_job_also_names_its_message() {
 }
 
 #[test]
+fn a_replier_gets_the_headers_of_a_request_and_the_name_of_its_token() {
+    let node = Node::start();
+    node.ok("room create rpc.echo --ephemeral");
+    let gate = Gate::start(&node, "");
+    let script = "printf %s $UNIBUS_HEADER_TRACE_ID,$UNIBUS_HEADER_UNIBUS_GATE";
+    let mut replier = node.spawn(&["reply", "rpc.echo", "--count", "1", "--", "sh", "-c", script]);
+    let ask = |name: &str, value: &str| gate.send("POST", "/rooms/rpc.echo/ask?wait=30s", &[(name, value)], b"");
+
+    assert_eq!(ask("message-unibus-gate", "other").code(400), "INVALID");
+    assert_eq!(ask("message-unibus-to", "bob").code(400), "INVALID");
+    assert_eq!(ask("message-trace-id", "7f3a").json(200)["text"], "7f3a,all");
+    assert!(replier.wait().unwrap().success());
+}
+
+#[test]
 fn a_failed_service_is_a_bad_gateway() {
     let node = Node::start();
     node.ok("room create rpc.broken --ephemeral");
