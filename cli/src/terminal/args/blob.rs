@@ -14,8 +14,8 @@ pub enum BlobCommand {
     /// Stores a file of any size in a room, and prints its id
     ///
     /// The file is encrypted on this machine with a new key, and everyone who can read the room receives that key. The
-    /// room's retention limits also apply to files. The file is stored in parts of 256 KiB, and each part counts as one
-    /// message towards those limits.
+    /// room's retention limits also apply to files. The file is stored in parts of 256 KiB, but the whole file counts
+    /// as one message towards those limits.
     #[command(
         before_help = "Examples:
   unibusctl blob put team.secrets report.pdf

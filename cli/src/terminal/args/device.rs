@@ -145,7 +145,8 @@ pub enum DeviceCommand {
     /// Ask the user directly for their device id, which `unibusctl whoami` prints on their machine. After you verify
     /// the id, your device adds the user to rooms only with the verified key. Your device encrypts messages for a
     /// different key of that user only if the key was replaced by a signed change and a room admin has added the new
-    /// key; it then prints a warning. Without verification, your device trusts the first key that it sees for the user.
+    /// key; it then prints a warning. Without verification, your device checks the user's key against the cluster's
+    /// signed access log.
     #[command(
         before_help = "Examples:
   unibusctl device verify 5ba1c07f3e9d42a68b10c4d2e7f95a31
