@@ -8,10 +8,13 @@ use parking_lot::Mutex;
 use tokio::sync::{Barrier, SetOnce};
 use tokio::time::{sleep, timeout};
 use unibus_client::proto::files::{Identity, Profile};
-use unibus_client::proto::subject::Subject;
+use unibus_client::proto::id::{ConsumerName, Handle};
+use unibus_client::proto::subject::{Subject, SubjectFilter};
 use unibus_client::proto::v1::Consumer;
 use unibus_client::proto::v1::delivery::Entry;
-use unibus_client::{ErrorCode, Job, JobError, JobOutcome, Message, Notice, Unibus, WorkerEnd, WorkerEvent};
+use unibus_client::{
+    ConsumerUpdate, ErrorCode, Job, JobError, JobOutcome, Message, Notice, Unibus, WorkerEnd, WorkerEvent,
+};
 
 use crate::node::{Node, PATIENCE};
 
@@ -263,6 +266,26 @@ fn shutdown_finishes_the_running_job_and_returns_the_others_uncounted() {
             job.ack().await.unwrap();
         }
         assert_eq!(state(&bus).await.unacked, 0);
+    });
+}
+
+#[test]
+fn a_consumer_is_not_shared_with_a_name_that_no_user_has() {
+    let node = node_with_jobs(&[], "");
+    node.ok("consumer put 'ops.>' w");
+    block_on(async {
+        let bus = connect(&node).await;
+        let subject: Subject = "ops.jobs".parse().unwrap();
+        let filter: SubjectFilter = "ops.>".parse().unwrap();
+        let name: ConsumerName = "w".parse().unwrap();
+        let users: [Handle; 1] = ["nobody".parse().unwrap()];
+        let update = ConsumerUpdate::default().share_with(&users);
+
+        let of_room = bus.client().share_consumer(&subject, &name, &users).await.unwrap_err();
+        let of_filter = bus.client().update_filter_consumer(&filter, &name, update).await.unwrap_err();
+
+        assert_eq!([of_room.code, of_filter.code], [ErrorCode::UserNotFound; 2]);
+        assert!(state(&bus).await.shared_with.is_empty());
     });
 }
 

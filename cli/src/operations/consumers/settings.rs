@@ -84,7 +84,7 @@ pub async fn put(
 ) -> Result<()> {
     let ConsumerSelection { client, rooms, name } = selection;
     input.check()?;
-    // The nodes store any name, so a mistyped one would give the consumer to whoever gets that name later.
+    // The nodes refuse an unknown user only at the last step, when the consumer is already created or changed.
     for user in input.share.iter().flatten() {
         client.user(user).await.during(format!("share consumer {name} with {user}"))?;
     }

@@ -22,7 +22,7 @@ use unibus_proto::v1::{
     AckRequest, AckResponse, Consumer, Delivery, ExplainDeliveryRequest, ExplainDeliveryResponse, FetchRequest,
     FetchResponse, Header, ListConsumersRequest, ListConsumersResponse, ListDeadRequest, ListDeadResponse,
     PutConsumerRequest, PutConsumerResponse, RemoveConsumerRequest, RemoveConsumerResponse, SealedRun, Settlement,
-    delivery,
+    Sharing, delivery,
 };
 use unibus_raft_store::Runs;
 use unibus_raft_store::env::{Env, Instant, InstantOf, now, sleep};
@@ -31,7 +31,7 @@ use unibus_trust::uses_keyrings;
 use super::consumer_access::{AuthorizedConsumer, ConsumerAction, parse_consumer_name};
 use super::messages::undecodable_entry_failure;
 use super::older_clients::{lacks_envelopes, require_all_readable, require_client_level};
-use crate::service::check::unexpected_reply;
+use crate::service::check::{parse_handle, unexpected_reply};
 use crate::service::permit::{Action, Permit, RoomLookup};
 use crate::service::{Caller, Failure, Outcome, Service};
 
@@ -88,6 +88,26 @@ impl<E: Env> Service<E> {
         is_wanted || !may_purge
     }
 
+    /// Fails with `UserNotFound` if `sharing` adds a name to `shared_with` that no user has. Whoever got that name
+    /// later would inherit the share.
+    pub(super) async fn require_added_users(
+        &self,
+        consumer: &ConsumerName,
+        sharing: &Sharing,
+        shared_with: &[String],
+    ) -> Outcome<()> {
+        // The user may have been added through another node a moment ago.
+        self.shards().barrier(GroupId::META).await?;
+        for name in sharing.users.iter().filter(|name| !shared_with.contains(name)) {
+            let user = parse_handle(name)?;
+            if self.shards().meta().view(|machine| machine.user(&user)).is_none() {
+                let message = format!("share consumer {consumer}: user {user} not found; ask an admin to add it");
+                return Err(Failure::new(ErrorCode::UserNotFound, message));
+            }
+        }
+        Ok(())
+    }
+
     /// Creates a consumer, or changes an existing one.
     pub async fn put_consumer(&self, caller: &Caller, request: PutConsumerRequest) -> Outcome<PutConsumerResponse> {
         match self.put_consumer_once(caller, request.clone()).await {
@@ -109,8 +129,11 @@ impl<E: Env> Service<E> {
         // "Latest" refers to what is committed now.
         target.permit = self.linearizable_permit(caller, &RoomLookup::Id(target.permit.room), Action::Read).await?;
         let replica = self.shards().group(target.permit.shard)?;
-        let exists =
-            replica.view(|it| it.consumer_shared_with(target.permit.room, &target.user, &target.name)).is_some();
+        let shared_with = replica.view(|it| it.consumer_shared_with(target.permit.room, &target.user, &target.name));
+        let exists = shared_with.is_some();
+        if let Some(sharing) = &request.sharing {
+            self.require_added_users(&target.name, sharing, &shared_with.unwrap_or_default()).await?;
+        }
         let mut must_exist = request.must_exist || target.user != target.actor;
         let start = match request.start.and_then(|start| start.from) {
             Some(start) => self.start_position(&target.permit, start).await,

@@ -73,6 +73,11 @@ impl<E: Env> Service<E> {
         let is_new =
             kind == filter_change::Kind::Put && namesakes.own_filters.iter().all(|it| it.filter != named.filter);
         self.keep_permitted_consumers(&named, &mut namesakes, (kind, &change), is_new)?;
+        if let Some(sharing) = &change.sharing {
+            let existing = namesakes.own_filters.iter().find(|it| it.filter == named.filter);
+            let shared_with = existing.map(|it| it.consumer.shared_with.clone()).unwrap_or_default();
+            self.require_added_users(&named.name, sharing, &shared_with).await?;
+        }
         let mut own = FilterChange {
             user: named.user.to_string(),
             name: request.name.clone(),
