@@ -416,6 +416,11 @@ fn authorities_are_trusted_before_anything_comes_from_them() {
     assert_eq!((trusted(), read("peer.crt") == leaf), ([2, 2], true));
     starts();
     assert!(matches!(renew(Renewal::Authorities), Err(PlanError::Invalid { .. })), "one exchange at a time");
+    let both = read("peer-ca.crt");
+    let early = renew(Renewal::Retire).expect_err("the new authorities have issued nothing").to_string();
+    assert!(early.contains("--renew certificates"), "{early}");
+    assert_eq!(read("peer-ca.crt"), both);
+    assert!(planned.out.join("ca/peer-ca.2.key").exists());
     renew(Renewal::Certificates).expect("issued");
     assert_eq!((trusted(), read("peer.crt") == leaf), ([2, 2], false));
     starts();

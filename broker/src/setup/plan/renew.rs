@@ -66,6 +66,13 @@ pub fn renew(out: &Path, what: Renewal) -> Result<Vec<PathBuf>, PlanError> {
             ledger.authority = newest;
             ledger.save(staging.dir())?;
         }
+        // The step keeps the generation that has issued the nodes' certificates, which is still the old one.
+        Renewal::Retire if ledger.authority != newest => {
+            let found = "node certificates from the old authorities".to_owned();
+            let expected = "certificates from the new ones; nothing was changed. First run --renew certificates, and \
+                            install its files on all nodes";
+            return invalid_value_error("--renew retire", found, expected);
+        }
         Renewal::Retire => {
             for old in generations.iter().filter(|generation| **generation != ledger.authority) {
                 remove_authority_generation(&ca, *old)?;
