@@ -72,6 +72,7 @@ fn a_healed_node_is_managed_under_its_name() {
     let mut cluster = Cluster::form("127.0.0.1");
     assert_eq!(cluster.rows("n3")[0]["spares"], 1);
     cluster.running.remove("n3");
+    until("n3 goes unchecked", || cluster.home.sh("unibusctl cert status").status.code() == Some(3));
     let half_wiped = "rm -r n3/wal && UNIBUS_NODE_DATA_DIR=$PWD/n3 unibus-node run --bundle nodes.bundle --name n3";
     assert!(cluster.home.fails(half_wiped, &[1]).contains("with an empty directory or volume"));
     cluster.home.ok("rm -r n3 && cp -r plan stale");

@@ -48,7 +48,8 @@ pub struct StatusArgs {
 pub enum CertCommand {
     /// Shows the nodes' certificates and when they expire
     ///
-    /// The exit code is 1 if a certificate expires in less than 21 days.
+    /// The exit code is 1 if a certificate expires in less than 21 days. Otherwise it is 3 if a node is down, because
+    /// its certificates were not checked.
     #[command(
         before_help = "Examples:\n  unibusctl cert status\n  unibusctl cert status --json",
         after_help = "Next: unibus-node plan --renew certificates, and then unibus-node install cluster.toml"

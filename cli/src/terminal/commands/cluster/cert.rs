@@ -28,8 +28,10 @@ pub async fn status(global: &Global, out: Output) -> Result<u8> {
         let rows: Vec<_> = all.map(certificate_row).collect();
         out.table(&[("node", 0), ("port", 0), ("ends", 1), ("days left", 0), ("fingerprint", 2)], &rows)?;
     }
-    for node in nodes.iter().filter(|node| node.certificates.is_empty()) {
-        out.notify(format!("{} has not reported its certificates, because it is down", node.name));
+    // A node that is down is listed with its last report, which may be outdated.
+    let unchecked: Vec<_> = nodes.iter().filter(|node| !node.reachable || node.certificates.is_empty()).collect();
+    for node in &unchecked {
+        out.notify(format!("{} has not reported its current certificates, because it is down", node.name));
     }
     if soon {
         out.notify(format!(
@@ -37,7 +39,13 @@ pub async fn status(global: &Global, out: Output) -> Result<u8> {
              certificates`, and then `unibus-node install cluster.toml`"
         ));
     }
-    Ok(if soon { Exit::Failed } else { Exit::Done }.number())
+
+    let exit = match (soon, unchecked.is_empty()) {
+        (true, _) => Exit::Failed,
+        (false, false) => Exit::Partly,
+        (false, true) => Exit::Done,
+    };
+    Ok(exit.number())
 }
 
 fn certificate_row((node, certificate): (&NodeStatus, &NodeCertificate)) -> Vec<String> {
