@@ -69,7 +69,7 @@ fn a_change_that_deletes_messages_says_how_many_and_asks() {
         let said = dev.fails(&format!("unibusctl {command}"), &[2]);
         assert!(said.contains(words) && said.contains("--yes"), "{command}: {said}");
     }
-    let said = dev.ok("echo \"rooms.'harm.orders'.retain_age = '1s'\" | unibusctl apply - 2>&1");
+    let said = dev.fails("echo \"rooms.'harm.orders'.retain_age = '1s'\" | unibusctl apply -", &[3]);
     assert!(said.contains("5 messages of harm.orders") && said.contains("--remove messages"), "{said}");
     let said = dev.fails("unibusctl room purge harm.orders --before 2100-01-01T00:00:00Z --yes", &[1]);
     assert!(said.contains("in the future") && said.contains("`latest`"), "{said}");

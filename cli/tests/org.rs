@@ -104,6 +104,23 @@ fn key_of_bob(node: &Node) -> String {
 }
 
 #[test]
+fn a_revocation_that_is_held_back_is_partly_done_and_an_omitted_user_is_not() {
+    let node = node_with_bob();
+    let revoked = format!("[users.bob]\n{}revoked = true\n", key_of_bob(&node));
+
+    for flags in ["--dry-run", ""] {
+        let said = apply(&node, &revoked, flags);
+        assert!(said.code == Some(3) && said.err.contains("add --remove users"), "{said:?}");
+        assert!(!said.err.contains("nothing to change"), "{said:?}");
+    }
+    assert_eq!(apply(&node, "[users]", "").code, Some(0));
+
+    let said = apply(&node, &revoked, "--remove users");
+    assert_eq!((said.code, &*said.out), (Some(0), "- access of user bob\n"));
+    assert_eq!(apply(&node, &revoked, "").code, Some(0));
+}
+
+#[test]
 fn new_users_are_added_together_and_a_refused_one_holds_back_no_other() {
     let node = node_with_bob();
     let new_user = |name: &str| {
@@ -353,7 +370,9 @@ fn a_field_without_effect_is_named_and_an_unmet_one_is_no_success() {
         (&format!("[users.bob]\n{key}revoked = true\nrole = 'admin'"), "user bob: `role`"),
     ] {
         let said = apply(&node, text, "");
-        let (code, label) = if field.starts_with("user") { (0, "[SETTING_IGNORED]") } else { (3, "cannot:") };
+        let label = if field.starts_with("user") { "[SETTING_IGNORED]" } else { "cannot:" };
+        // Bob's revocation is held back for lack of `--remove users`.
+        let code = if field.starts_with("user gone") { 0 } else { 3 };
         assert!(said.code == Some(code) && said.err.contains(&format!("{label} {field} has no effect")), "{said:?}");
     }
     let said = apply(&node, "rooms.ops.private = true", "");

@@ -9,7 +9,7 @@ use crate::base::summary::Remark;
 use crate::operations::rooms::impact::Impact;
 use crate::session::During;
 
-/// Takes each change that deletes messages out of `plan`, unless `allowed_removals` allows that, and adds a note for each
+/// Marks each change that deletes messages as unresolved, unless `allowed_removals` allows that, and adds a note for each
 /// harm that remains. Returns the sentences about changed access, which the user must confirm.
 pub(super) async fn review_room_updates(
     client: &Client,
@@ -25,8 +25,10 @@ pub(super) async fn review_room_updates(
             let settings = wanted.settings_over(room.policy.unwrap_or_default());
             let Impact { deletion, access } = Impact::of(client, &room, &settings).await.during(step)?;
             if let Some(deletion) = deletion.as_ref().filter(|_| !allowed_removals.contains(&Removal::Messages)) {
-                let kept = format!("the earlier settings of room {subject}, because under the new ones {deletion}");
-                plan.kept.push((Removal::Messages, kept));
+                plan.unresolved.push(format!(
+                    "room {subject} keeps its earlier settings, because under the new ones {deletion}; to accept that, \
+                     add --remove messages"
+                ));
                 continue;
             }
             plan.notes.extend(deletion.iter().chain(&access).map(|harm| Remark::Note(format!("note: {harm}"))));

@@ -55,14 +55,20 @@ pub struct Exported {
     /// The exported users, grants, quotas, consumers and rooms.
     pub org: Org,
     user: Handle,
+    /// The parts of rooms that the user could not read or verify, such as `the members of room ops`.
+    unread: Vec<String>,
 }
 
 impl Exported {
     /// Formats the export as TOML, without a final newline.
     pub fn to_toml(&self) -> Result<String> {
-        let Self { org, user } = self;
+        let Self { org, user, unread } = self;
         let text = toml::to_string(org).map_err(|error| Failure::local(error.to_string()))?;
-        Ok(format!("# Rooms that {user} may read, and the consumers of {user}.\n\n{}", text.trim_end()))
+        let mut header = vec![format!("# Rooms that {user} may read, and the consumers of {user}.")];
+        header.extend(
+            unread.iter().map(|part| format!("# Left out, because {user} cannot read or verify them: {part}.")),
+        );
+        Ok(format!("{}\n\n{}", header.join("\n"), text.trim_end()))
     }
 }
 
@@ -70,6 +76,12 @@ impl Exported {
 pub async fn export(cx: &Context, ExportOptions { all_settings, with_bodies }: ExportOptions) -> Result<Exported> {
     let (mut org, _) = read::read_present_state(cx, None).await?;
     warn_if_replaced(cx).await;
+    let mut unread = Vec::new();
+    for (subject, room) in file::entries(&org.rooms) {
+        unread.extend(room.members.is_none().then(|| format!("the members of room {subject}")));
+        unread.extend(room.schedules.is_none().then(|| format!("the schedules of room {subject}")));
+    }
+
     if !all_settings {
         org.rooms.iter_mut().flatten().for_each(|(_, room)| room.omit_defaults());
         filters::omit_inherited_consumers(&mut org);
@@ -84,7 +96,7 @@ pub async fn export(cx: &Context, ExportOptions { all_settings, with_bodies }: E
             count(omitted as u64, "schedule")
         ));
     }
-    Ok(Exported { org, user: cx.client.identity().handle.clone() })
+    Ok(Exported { org, user: cx.client.identity().handle.clone(), unread })
 }
 
 /// A validated organisation file for `apply`, with the revoked users in it who should get their access back.
@@ -277,9 +289,8 @@ impl Applied {
             ));
         }
 
-        let still_differs = !unresolved.is_empty() || kept.iter().any(|(kind, _)| *kind == Removal::Messages);
         summary.hint(match self.done.len() {
-            0 if !still_differs => "nothing to change".into(),
+            0 if unresolved.is_empty() => "nothing to change".into(),
             made @ 1.. if !self.dry_run => format!("{} made", count(made as u64, "change")),
             _ => "nothing was changed".into(),
         })

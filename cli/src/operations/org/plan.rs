@@ -174,7 +174,14 @@ impl PlanBuilder<'_> {
                 ));
             } else {
                 if *revoked && !known.revoked {
-                    self.plan_removal(Removal::Users, format!("access of user {user}"), Change::Revoke { user });
+                    if self.allowed_removals.contains(&Removal::Users) {
+                        self.removals.push(Change::Revoke { user });
+                    } else {
+                        self.plan.unresolved.push(format!(
+                            "user {user} still has access, although the file says `revoked = true`; to revoke the \
+                             user, add --remove users"
+                        ));
+                    }
                     continue;
                 }
                 if known.revoked && !*revoked {

@@ -20,7 +20,8 @@ use crate::operations::org::Removal;
 ///
 /// A user whose access was revoked stays revoked, even if the file lists the user as active, unless you name the user
 /// with --reinstate. If the file is invalid, nothing is changed. If the cluster refuses one change, the command still
-/// makes the other changes, prints the reason and exits with code 3.
+/// makes the other changes, prints the reason and exits with code 3. The same holds for `revoked = true` without
+/// `--remove users`, and for settings that would delete messages without `--remove messages`.
 #[derive(Debug, clap::Args)]
 #[command(
     before_help = "Examples:
