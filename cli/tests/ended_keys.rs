@@ -74,7 +74,8 @@ fn what_an_admin_has_certified_outlives_a_demotion_and_a_revocation() {
     assert!(notes(&node, "u user revoke ann").contains("ann added billing as member"));
     notes(&node, &format!("{BILLING} pub earlier accepted"));
 
-    node.ok("user reinstate ann");
+    let said = node.shell("u user reinstate ann");
+    assert!(said.code == Some(3) && said.err.contains("left: earlier"), "the admin lacks the room's keys: {said:?}");
     notes(&node, &format!("{BILLING} pub earlier again"));
     assert_eq!(node.ok("--profile ann sub earlier --last 1 --until-end --raw").trim(), "again");
 }
@@ -170,4 +171,35 @@ fn a_new_root_takes_the_place_of_the_replaced_one_in_a_services_room() {
     let members = node.shell(&format!("{BILLING} room member list billing.cards")).out;
     let names: Vec<_> = members.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert_eq!(names, ["billing", "recovery-2"]);
+}
+
+#[test]
+fn a_refresh_that_cannot_add_the_new_root_is_partly_done_and_its_remedy_works() {
+    let node = with_people();
+    node.ok("service new billing");
+    // Ann is no entitled creator, so the service refuses her room.
+    node.ok("--profile ann room create cards && u --profile ann room member add cards billing --role admin");
+    node.ok("trust init --replace --yes");
+
+    let said = node.shell("u service refresh billing.credentials");
+
+    assert!(said.code == Some(3) && said.err.contains("trust room cards"), "{said:?}");
+    node.ok("trust room cards --yes");
+    let remedy: Vec<_> =
+        said.err.lines().filter_map(|line| line.trim().strip_prefix("unibusctl room member ")).collect();
+    assert_eq!(remedy, ["add cards recovery-2 --role admin", "share cards recovery-2 --all-history"]);
+    for command in remedy {
+        notes(&node, &format!("{BILLING} room member {command}"));
+    }
+    let members = node.shell(&format!("{BILLING} room member list cards | cut -f1")).out;
+    assert_eq!(members, "ann\nbilling\nrecovery-2\n");
+}
+
+#[test]
+fn a_reinstatement_by_a_member_of_the_users_rooms_leaves_nothing() {
+    let node = with_people();
+    node.ok("room create team && u room create letters --forward-secret");
+    node.ok("room member add team bob && u room member add letters bob && u user revoke bob --yes");
+
+    assert!(!notes(&node, "u user reinstate bob").contains("left:"));
 }

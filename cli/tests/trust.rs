@@ -354,6 +354,8 @@ fn export_and_apply_take_no_members_from_a_room_that_the_device_refuses() {
     node.ok("--profile eve room create ops && u --profile eve room member add ops alice --role admin");
 
     assert_eq!(printed(&node, "u export", 0)["rooms"]["ops"]["members"], Value::Null);
+    let exported = node.ok("export");
+    assert!(exported.contains("cannot read or verify them: the members of room ops."), "{exported}");
     let download = Console::start(&node, &[]).get("organization/export").text();
     assert!(download.contains("# warning: [LEFT_OUT] left out the"), "{download}");
     refused(&node, "apply - --dry-run <<<'rooms.ops.members.eve = \"admin\"'", "members of room ops");
@@ -496,7 +498,8 @@ fn a_replacement_names_the_rooms_that_depend_on_the_root() {
     node.ok(&format!("{hand_over} --room one"));
     warned(&node, "trust init --replace --yes", "only working admin of two.");
 
-    warned(&node, "user reinstate recovery", "is a replaced root");
+    let said = node.shell("u user reinstate recovery");
+    assert!(said.code == Some(3) && said.err.contains("is a replaced root"), "{said:?}");
     node.ok(&format!("{hand_over} --room two && u user revoke recovery"));
     node.ok("room member remove two bob");
 }

@@ -179,7 +179,8 @@ fn explain_names_the_remedy_for_a_member_who_was_added_again() {
     node.ok("room create team.notes && u service new notes --room team.notes");
     // An admin outside the room has no keys to share.
     node.ok("service new operator && u user role operator admin && u user revoke notes --yes");
-    node.ok("pub team.notes missed && UNIBUS_CREDENTIALS_FILE=operator.credentials u user reinstate notes");
+    node.ok("pub team.notes missed");
+    assert_eq!(node.shell("UNIBUS_CREDENTIALS_FILE=operator.credentials u user reinstate notes").code, Some(3));
     let sequence = json(&node, "room info team.notes")["head"].clone();
     node.ok("room member remove team.notes notes --yes && u room member add team.notes notes");
     let explain = || node.shell(&format!("UNIBUS_CREDENTIALS_FILE=notes.credentials u explain team.notes {sequence}"));

@@ -113,7 +113,8 @@ pub async fn build_unfinished(cx: &Context, identity: Identity) -> Result<Creden
 
 /// Builds credentials for `identity` with the current node addresses, certificate authorities and root of trust. They
 /// get the [renewed](trust::renew) content of the `earlier` trust files.
-/// If the root is a new one, it takes the earlier root's place in the rooms that the service administers.
+/// If the root is a new one, it takes the earlier root's place in the rooms that the service administers. A room in
+/// which that fails is reported as [undone](Context::warn_of_undone), and the credentials still get the new root.
 pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> Result<CredentialBundle> {
     let earlier_root = identity.root();
     let mut bundle = build_unfinished(cx, identity).await?;
@@ -122,27 +123,44 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> R
     service.who_am_i().await.during(format!("sign in as {name}"))?;
     let trust = Box::pin(trust::renew(cx, &service, earlier)).await?;
 
-    // The caller may be the one who still has the replaced root.
     let earlier_root = match earlier_root.filter(|earlier| Some(*earlier) != bundle.identity.root()) {
-        Some(earlier) if service.root_certificate().await.is_ok() => Some(earlier),
-        _ => None,
+        Some(earlier) => match service.root_certificate().await {
+            Ok(_) => Some(earlier),
+            // A saved bundle no longer names the earlier root, so a repeat could not remove it.
+            Err(error) if error.is_transient() => return Err(error).during("look up the root"),
+            // The caller may be the one who still has the replaced root.
+            Err(_) => None,
+        },
+        None => None,
     };
     let bus_trusting = |trust| Unibus::from_client(service.clone()).keys_in_memory().trusting(trust);
     let bus = bus_trusting(trust.clone());
     // The earlier root must also leave the rooms that the service would refuse.
     let remover = bus_trusting(trust.clone().accepting_any_creator());
     for room in Box::pin(root::remove_replaced_root(cx, &remover, earlier_root)).await?.rooms {
-        let added = Box::pin(bus.add_spare_admin(room.as_str())).await;
-        if let Err(error) = added.and_then(|added| added.map_or(Ok(()), |added| added.history.map(drop))) {
-            cx.warn(WarningCode::StepFailed.with(format!(
-                "{room}: the new root may lack its role or its keys: {}\nleft to do as {name}: unibusctl room member add \
-                 {room} USER --role admin",
-                error.message
-            )));
-        }
+        Box::pin(add_new_root(cx, &bus, &room)).await;
     }
     bundle.trust = Some(trust.to_text());
     Ok(bundle)
+}
+
+/// Makes the new root the spare admin of `room`, as the service of `bus`. A failure is reported as undone work.
+async fn add_new_root(cx: &Context, bus: &Unibus, room: &Subject) {
+    let (error, steps_done) = match Box::pin(bus.add_spare_admin(room.as_str())).await {
+        Ok(added) => match added.and_then(|added| added.history.err()) {
+            Some(error) => (error, 1),
+            None => return,
+        },
+        Err(error) => (error, 0),
+    };
+    let commands: Vec<_> = root::spare_admin_commands(bus.client(), room).await.into_iter().skip(steps_done).collect();
+    cx.warn_of_undone(WarningCode::StepFailed.with(format!(
+        "{room}: the new root may lack its role or its keys: {}\nrepeating this command does not add them; once the \
+         cause is mended, {} or another admin of the room runs:\n  {}",
+        error.message,
+        bus.identity().handle,
+        commands.join("\n  ")
+    )));
 }
 
 /// Asks before the credentials in `file`, which trust the authority `ca`, are rewritten for a cluster that a restore has

@@ -70,16 +70,42 @@ pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Ro
                 return Err(error).during(format!("remove the earlier root from room {subject}"));
             }
             Err(error) => {
-                cx.warn(WarningCode::FormerRoot.with(format!(
-                    "the earlier root may remain in {subject}: {}\nleft to do for an admin of the room: \
-                     unibusctl room member remove {subject} USER",
-                    error.message
+                let user = name_of_root(bus.client(), earlier).await;
+                let mut commands = vec![format!("unibusctl room member remove {subject} {user}")];
+                // After a removal by hand, no command offers the new root to the room.
+                commands.extend(spare_admin_commands(bus.client(), &subject).await);
+                cx.warn_of_undone(WarningCode::FormerRoot.with(format!(
+                    "the earlier root may remain in {subject}: {}\nrepeating this command does not remove it; left to \
+                     do for an admin of the room:\n  {}",
+                    error.message,
+                    commands.join("\n  ")
                 )));
                 removal.has_failed = true;
             }
         }
     }
     Ok(removal)
+}
+
+/// Returns the name of the user with the key `root`, or a placeholder if the caller cannot look it up.
+async fn name_of_root(client: &Client, root: Root) -> String {
+    let users = client.list_users().await.unwrap_or_default();
+    let holder = users.into_iter().find(|user| sha256(&user.user_key) == root.0);
+    holder.map_or_else(|| "EARLIER_ROOT".to_owned(), |user| user.handle)
+}
+
+/// Returns the two commands that make the current root a room's spare admin: the first gives it the role, and the second
+/// the keys. Returns none if the root is no spare admin.
+pub async fn spare_admin_commands(client: &Client, subject: &Subject) -> Vec<String> {
+    let user = match Box::pin(client.spare_admin()).await {
+        Ok(Some(user)) => user.to_string(),
+        Ok(None) => return Vec::new(),
+        Err(_) => "NEW_ROOT".to_owned(),
+    };
+    vec![
+        format!("unibusctl room member add {subject} {user} --role admin"),
+        format!("unibusctl room member share {subject} {user} --all-history"),
+    ]
 }
 
 /// Removes the member with the key `root` from a room, and returns that member if there was one.

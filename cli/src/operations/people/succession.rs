@@ -10,7 +10,7 @@ use unibus_proto::v1::{Dependency, RoomPolicy, RoomRole, User};
 use super::ending::{follow_up, save_ends};
 use super::user::{KeyChanges, record};
 use super::{root, with_confirmation_status};
-use crate::base::exit::{Failure, Result};
+use crate::base::exit::{Exit, Failure, Result};
 use crate::base::output::{count, preview};
 use crate::base::warning::WarningCode;
 use crate::operations::refusal::advise_cluster_admin;
@@ -81,6 +81,8 @@ pub struct ReinstatedUser {
     pub shared: Vec<String>,
     /// The rooms in which a manual step remains, as pairs of subject and a description of that step.
     pub left: Vec<(String, String)>,
+    /// False if the user's rooms could not be listed, so that `left` may be incomplete.
+    are_rooms_listed: bool,
 }
 
 impl ReinstatedUser {
@@ -91,6 +93,9 @@ impl ReinstatedUser {
             .hint(format!("{} may sign in again, and has the missed keys of {rooms}", self.user.handle));
         for (subject, message) in &self.left {
             summary = summary.hint(format!("left: {subject}: {message}"));
+        }
+        if !self.left.is_empty() || !self.are_rooms_listed {
+            summary.exit = Exit::Partly.number();
         }
         with_confirmation_status(summary, &self.missing, "unibusctl status")
     }
@@ -112,9 +117,16 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
     });
 
     let mut left: Vec<_> = keys.left.into_iter().map(|(subject, error)| (subject, error.message)).collect();
-    for room in try_list(cx, user).await.unwrap_or_default() {
+    let rooms = try_list(cx, user).await;
+    let are_rooms_listed = rooms.is_some();
+    // A room of the caller that is neither shared nor left has no keyrings to share, as with forward secrecy.
+    let mut own_rooms = client.list_rooms(None).await.unwrap_or_default();
+    own_rooms.retain(|room| room.own_role() != RoomRole::Unspecified);
+    for room in rooms.unwrap_or_default() {
         let subject = &room.subject;
-        let was_tried = keys.shared.contains(subject) || left.iter().any(|(other, _)| other == subject);
+        let was_tried = keys.shared.contains(subject)
+            || left.iter().any(|(other, _)| other == subject)
+            || own_rooms.iter().any(|own| own.subject == *subject);
         if room.is_encrypted && room.role() != RoomRole::Unspecified && !was_tried {
             let remedy = format!(
                 "if it was written to meanwhile, ask a member to run: unibusctl room member share {subject} {user}"
@@ -129,7 +141,13 @@ pub async fn reinstate(cx: &Context, user: &Handle) -> Result<ReinstatedUser> {
         }
     }
 
-    Ok(ReinstatedUser { user: answer.user.unwrap_or_default(), missing: answer.missing, shared: keys.shared, left })
+    Ok(ReinstatedUser {
+        user: answer.user.unwrap_or_default(),
+        missing: answer.missing,
+        shared: keys.shared,
+        left,
+        are_rooms_listed,
+    })
 }
 
 /// Warns about each room in which the caller is still a member under a former user key, and must be admitted again with
