@@ -974,7 +974,7 @@ pub struct ConsumerPut {
     /// Its settings; 0 = the default.
     #[prost(message, optional, tag = "2")]
     pub settings: ::core::option::Option<super::super::v1::ConsumerSettings>,
-    /// The first message that a new consumer delivers.
+    /// The first message that a new consumer delivers. The highest value leaves the start of a forward to the state machine.
     #[prost(uint64, tag = "3")]
     pub next_sequence: u64,
     /// For an existing consumer, settings that are 0 stay unchanged. Known from level 5 on.
