@@ -1,5 +1,6 @@
 //! The command references, made from the help pages of both programs.
 
+use std::collections::BTreeMap;
 use std::process::Command;
 
 use clap::CommandFactory;
@@ -9,6 +10,8 @@ use crate::{assert_current, introduction};
 
 /// Width of the help pages: fixed, so that the terminal of the test does not change them.
 const COLUMNS: usize = 110;
+/// What stands between the name of an option and its explanation in a help page.
+const EXPLANATION_START: &str = "\n          ";
 
 fn unibusctl(arguments: &str) -> String {
     let mut command = Command::new(env!("CARGO_BIN_EXE_unibusctl"));
@@ -38,6 +41,31 @@ fn without_global_options(help: &str) -> String {
     kept.join("\n")
 }
 
+/// The command that first explains each option or argument, by its group of commands and its whole text.
+#[derive(Default)]
+struct Explained(BTreeMap<(String, String), String>);
+
+impl Explained {
+    /// Replaces each long explanation that an earlier command of the same group has too by that command's name.
+    fn shorten(&mut self, command: &str, help: &str) -> String {
+        let group = command.split(' ').nth(1).unwrap();
+        let paragraphs = help.split("\n\n").map(|paragraph| {
+            let (title, entry) = match paragraph.split_once(":\n") {
+                Some((title, entry)) if !title.starts_with(' ') => (format!("{title}:\n"), entry),
+                _ => (String::new(), paragraph),
+            };
+            let Some((name, explanation)) = entry.split_once(EXPLANATION_START) else { return paragraph.to_owned() };
+            let first = self.0.entry((group.to_owned(), entry.to_owned())).or_insert_with(|| command.to_owned());
+            let is_long_entry = name.trim_start().starts_with(['-', '<']) && explanation.contains('\n');
+            match is_long_entry && first != command {
+                true => format!("{title}{name}{EXPLANATION_START}See `{first}`"),
+                false => paragraph.to_owned(),
+            }
+        });
+        paragraphs.collect::<Vec<_>>().join("\n\n")
+    }
+}
+
 #[test]
 fn every_command_of_unibusctl_is_in_the_reference() {
     let path = "docs/reference/unibusctl.md";
@@ -46,10 +74,11 @@ fn every_command_of_unibusctl_is_in_the_reference() {
     assert!(commands.len() > 90, "found only {} commands", commands.len());
 
     let mut page = introduction(path) + &code_block(&unibusctl("--help"));
+    let mut explained = Explained::default();
     for command in commands {
         let name = command["command"].as_str().unwrap();
         let help = unibusctl(&format!("{} --help", name.trim_start_matches("unibusctl")));
-        page += &format!("\n## {name}\n\n{}", code_block(&without_global_options(&help)));
+        page += &format!("\n## {name}\n\n{}", code_block(&explained.shorten(name, &without_global_options(&help))));
         if let Some(schema) = command["output"].as_str() {
             page += &format!("\nSchema of `--json`: `{schema}`.\n");
         }
