@@ -57,10 +57,12 @@ type Bus struct {
 	// invitations that it has received, because their sender may have lost its access.
 	rosterChanges atomic.Uint64
 
-	// keys depend on the cluster's id, so loadKeys sets them after the first sign-in. See start.
+	// keys depend on the cluster's id, so loadKeys sets them once a node has answered a sign-in. See start.
 	keys      *e2e.Keys
 	loadKeys  func() error
 	isStarted atomic.Bool
+	// signInHistory is the cluster's history at the last sign-in.
+	signInHistory atomic.Uint64
 
 	tracer       Tracer
 	onConnection func(ConnectionEvent)
@@ -155,9 +157,9 @@ func Connect(ctx context.Context, options ...ConnectOption) (*Bus, error) {
 	bus.accepting, bus.stopAccepting = context.WithCancel(context.Background())
 	conn.Trace = bus.tracer.Current
 	conn.OnClosed = bus.handIn
+	conn.OnSignIn = bus.noteHistory
 	bus.loadKeys = sync.OnceValue(func() (err error) {
 		bus.keys, err = e2e.New(conn, conn.Cluster(), given, trust)
-		bus.isStarted.Store(err == nil)
 		return err
 	})
 
@@ -181,15 +183,9 @@ func (b *Bus) start(ctx context.Context, patience time.Duration) error {
 	if err := b.conn.SignIn(ctx, patience); err != nil {
 		return err
 	}
-	return b.loadKeys()
-}
-
-// handIn gives a node of a closed cluster the losses of access that this program has seen.
-func (b *Bus) handIn(ctx context.Context, node grpc.ClientConnInterface) error {
-	if !b.isStarted.Load() {
-		return nil
-	}
-	return b.keys.HandIn(ctx, node)
+	err := b.loadKeys()
+	b.isStarted.Store(err == nil)
+	return err
 }
 
 // User returns the name of the signed-in user.

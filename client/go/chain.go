@@ -3,6 +3,7 @@ package unibus
 import (
 	"context"
 	"errors"
+	"maps"
 
 	"unibus/internal/e2e"
 	"unibus/internal/fault"
@@ -15,6 +16,8 @@ import (
 type chain struct {
 	nextHeight uint64
 	head       signed.Hash
+	// memberships has the hash of the event that added each current member. Only followChain fills it.
+	memberships map[string]signed.Hash
 }
 
 // endFor returns the end of the roster on which this device may sign an operation.
@@ -23,7 +26,7 @@ func (r *Room) endFor(ctx context.Context, op v1.RosterOp) (chain, error) {
 		height, head, err := r.bus.keys.Head(ctx, r.id)
 		// An admin must be able to remove a room that the device distrusts, or a member whom a restore has brought back.
 		if op == v1.RosterOp_ROSTER_OP_ADD || !errors.Is(err, fault.Corrupt) {
-			return chain{height, head}, err
+			return chain{nextHeight: height, head: head}, err
 		}
 	}
 	current, err := r.bus.lookUp(ctx, names.ByID(r.id))
@@ -57,6 +60,11 @@ func (r *Room) verifyHead(ctx context.Context, current *v1.Room) (chain, error) 
 
 // followChain continues a chain up to a height, or as far as the events follow each other.
 func (r *Room) followChain(ctx context.Context, c chain, height uint64) (chain, error) {
+	// Other goroutines may use the map of the known chain.
+	memberships := map[string]signed.Hash{}
+	maps.Copy(memberships, c.memberships)
+	c.memberships = memberships
+
 	var entries []*v1.RosterEntry
 	for ; c.nextHeight <= height; entries = entries[1:] {
 		if len(entries) == 0 {
@@ -72,7 +80,14 @@ func (r *Room) followChain(ctx context.Context, c chain, height uint64) (chain, 
 		if !isNext || signed.HashOf(event.PreviousHash) != c.head || event.Height == 0 && event.Subject != r.Subject() {
 			break
 		}
-		c = chain{nextHeight: c.nextHeight + 1, head: signed.Sum(entries[0].GetEvent().GetPayload())}
+		c.nextHeight++
+		c.head = signed.Sum(entries[0].GetEvent().GetPayload())
+		switch event.Op {
+		case v1.RosterOp_ROSTER_OP_CREATE, v1.RosterOp_ROSTER_OP_ADD:
+			memberships[event.SubjectUser] = c.head
+		case v1.RosterOp_ROSTER_OP_REMOVE, v1.RosterOp_ROSTER_OP_LEAVE:
+			delete(memberships, event.SubjectUser)
+		}
 	}
 	return c, nil
 }

@@ -31,29 +31,29 @@ func soon(t *testing.T) context.Context {
 	return ctx
 }
 
-// journal collects text from several goroutines.
-type journal struct {
+// transcript collects text from several goroutines.
+type transcript struct {
 	mu   sync.Mutex
 	text strings.Builder
 }
 
-func (j *journal) Write(p []byte) (int, error) {
+func (j *transcript) Write(p []byte) (int, error) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.text.Write(p)
 }
 
-func (j *journal) String() string {
+func (j *transcript) String() string {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	return j.text.String()
 }
 
-func (j *journal) count(text string) int { return strings.Count(j.String(), text) }
+func (j *transcript) count(text string) int { return strings.Count(j.String(), text) }
 
 // warnings collects the log of a test, which must not be parallel.
-func warnings(t *testing.T) *journal {
-	logged := &journal{}
+func warnings(t *testing.T) *transcript {
+	logged := &transcript{}
 	log.SetOutput(logged)
 	t.Cleanup(func() { log.SetOutput(os.Stderr) })
 	return logged
@@ -81,7 +81,7 @@ func TestALostJobCancelsItsHandlerAndRunsAgainOnlyAfterIt(t *testing.T) {
 	ok(s.room.Publish(s.ctx, nil))
 	consumer := s.room.Consumer("w", AckWait(3*time.Second))
 
-	var runs journal
+	var runs transcript
 	done(consumer.Run(s.ctx, func(ctx context.Context, m *Message) error {
 		fmt.Fprintf(&runs, "+%d", m.Deliveries)
 		defer fmt.Fprintf(&runs, "-%d", m.Deliveries)
@@ -134,7 +134,7 @@ func TestAKeyWaitsForAHandlerThatOutlivesItsTimeout(t *testing.T) {
 		return count
 	}
 
-	var runs journal
+	var runs transcript
 	done(consumer.Run(s.ctx, func(_ context.Context, m *Message) error {
 		fmt.Fprintf(&runs, "+%s%d", m.body, m.Deliveries)
 		defer fmt.Fprintf(&runs, "-%s", m.body)
@@ -182,7 +182,7 @@ func TestUntilEmptyWaitsForJobsBehindTheLimitOfUnacknowledgedOnes(t *testing.T) 
 	finish := sync.OnceFunc(func() { done(other.Ack(s.ctx, other.Jobs...)) })
 	tell(nodes, func(*v1.ListConsumersResponse) { finish() })
 
-	var runs journal
+	var runs transcript
 	consumer := s.alice.connect(t, nodes.option()).Consumer(s.room.Subject(), "w")
 	done(consumer.Run(s.ctx, func(context.Context, *Message) error {
 		return errorOf(fmt.Fprint(&runs, "+"))
@@ -246,7 +246,7 @@ func TestInOrderHoldsOnlyTheLaterJobsOfTheSameRoom(t *testing.T) {
 		ok(room.Publish(ctx, []byte(job)))
 	}
 	runsOf := func(filter string) string {
-		var runs journal
+		var runs transcript
 		done(bus.Consumer(filter, unique("w")).Run(ctx, func(ctx context.Context, m *Message) error {
 			fmt.Fprintf(&runs, "%s ", m.body)
 			switch {

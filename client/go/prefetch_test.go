@@ -292,7 +292,7 @@ func TestACrashCostsOnlyTheSlowJobADelivery(t *testing.T) {
 	close(resume)
 	<-ended
 
-	var deliveries journal
+	var deliveries transcript
 	other, stop := context.WithCancel(s.ctx)
 	var running sync.WaitGroup
 	running.Go(func() {

@@ -2,6 +2,7 @@ package unibus
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -170,7 +171,8 @@ func (r *Room) ensureMember(ctx context.Context, e *v1.RosterEvent) error {
 }
 
 // RemoveMember removes a user, who can neither read nor publish from then on. In an encrypted or signed room, a person's
-// device that cannot save the removal in its key store makes it, and returns an error.
+// device that cannot save the removal in its key store makes it, and returns an error. So does any device
+// whose disk fails to add the removal to the journal, from which it is repeated after a restore of the cluster.
 func (r *Room) RemoveMember(ctx context.Context, user string) error {
 	if err := checkName("user", user); err != nil {
 		return err
@@ -191,28 +193,34 @@ func (r *Room) Remove(ctx context.Context) error {
 
 // change appends an event to the roster, and signs it again if another change came first.
 func (r *Room) change(ctx context.Context, e *v1.RosterEvent) error {
+	_, err := r.changeIf(ctx, e, func(chain) bool { return true })
+	return err
+}
+
+// changeIf is like change, but signs nothing and reports false if the event is not due at the end of the roster.
+func (r *Room) changeIf(ctx context.Context, e *v1.RosterEvent, isDue func(end chain) bool) (bool, error) {
 	for attempt := 1; ; attempt++ {
 		end, err := r.endFor(ctx, e.Op)
-		if err != nil {
-			return err
+		if err != nil || !isDue(end) {
+			return false, err
 		}
-		e.Height = end.nextHeight
-		e.PreviousHash = end.head[:]
-		if err := r.appendEvent(ctx, e); !errors.Is(err, fault.SequenceMismatch) || attempt == e2e.AttemptsMax {
-			return err
+		if err := r.appendEvent(ctx, end, e); !errors.Is(err, fault.SequenceMismatch) || attempt == e2e.AttemptsMax {
+			return true, err
 		}
 	}
 }
 
-// appendEvent signs and stores an event that has its place in the roster, and pins it.
-func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
+// appendEvent signs and stores an event at the end of the roster, and records it in the journal and the pins.
+func (r *Room) appendEvent(ctx context.Context, end chain, e *v1.RosterEvent) error {
 	e.RoomId = []byte(r.id)
+	e.Height = end.nextHeight
+	e.PreviousHash = end.head[:]
 	event, actor, err := r.bus.keys.SignEvent(e)
 	if err != nil {
 		return err
 	}
-	var ended signed.Hash
-	if e.Op == v1.RosterOp_ROSTER_OP_REMOVE && r.Encrypted() {
+	ended := end.memberships[e.SubjectUser]
+	if e.Op == v1.RosterOp_ROSTER_OP_REMOVE && r.protection != e2e.Plaintext {
 		if ended, err = r.bus.keys.EndedBy(ctx, e); err != nil {
 			return fault.Harmless(err)
 		}
@@ -222,22 +230,31 @@ func (r *Room) appendEvent(ctx context.Context, e *v1.RosterEvent) error {
 	request := &v1.AppendRosterRequest{Event: event, Actor: actor}
 	answer, err := v1.NewRoomServiceClient(r.bus.conn).AppendRoster(ctx, request)
 	r.bus.rosterChanges.Add(1)
-	if err != nil || r.protection == e2e.Plaintext {
+	if err != nil {
 		return err
+	}
+	entry := &v1.RosterEntry{Event: event, Actor: actor, Sequence: answer.Sequence}
+	// The pins and the journal each protect without the other.
+	unsaved := r.bus.keys.JournalOwnEvent(e.Op, entry, r.Subject(), ended)
+	if r.protection == e2e.Plaintext {
+		return unsaved
 	}
 	if answer.ClosedMessages > 0 {
 		fault.Warn("KEYS_NOT_SHARED", "a new member cannot read the earlier messages of a room",
 			"room", r.Subject(), "user", e.SubjectUser, "messages", answer.ClosedMessages,
 			"remedy", "to open them, run: unibusctl room member share "+r.Subject()+" "+e.SubjectUser+" --all-history")
 	}
+	return cmp.Or(r.pinEvent(ctx, e, entry, ended), unsaved)
+}
 
-	if ended != (signed.Hash{}) {
+// pinEvent pins an event that the nodes have stored, and the membership that it has ended, if any.
+func (r *Room) pinEvent(ctx context.Context, e *v1.RosterEvent, entry *v1.RosterEntry, ended signed.Hash) error {
+	if r.Encrypted() && ended != (signed.Hash{}) {
 		if err := r.bus.keys.NoteRemoval(r.id, ended); err != nil {
 			return fault.Uncertain(err)
 		}
 	}
 	endsAccess := e.Op == v1.RosterOp_ROSTER_OP_CLOSE || e.SubjectUser == e.ActorUser
-	entry := &v1.RosterEntry{Event: event, Actor: actor, Sequence: answer.Sequence}
 	if err := r.bus.keys.NoteChange(ctx, r.id, entry); err != nil && !(endsAccess && fault.IsGone(err)) {
 		return fault.Uncertain(err)
 	}

@@ -24,8 +24,6 @@ const accessRecord = "access"
 type accessState struct {
 	// log is nil until it has reached the root and the pinned head.
 	log atomic.Pointer[access.Log]
-	// checkedMs is the time at which a node last had no further entry.
-	checkedMs atomic.Uint64
 	// history is the cluster's history at the last read.
 	history    atomic.Uint64
 	preloading sync.Once
@@ -118,6 +116,7 @@ func (k *Keys) readAccess(ctx context.Context) (*access.Log, error) {
 	if err != nil {
 		return nil, err
 	}
+	departedMs := pin.DepartedMs
 	log, pin, err := k.chooseBranch(ctx, shown, own, pin)
 	if err != nil {
 		return nil, err
@@ -140,9 +139,9 @@ func (k *Keys) readAccess(ctx context.Context) (*access.Log, error) {
 	if log.IsTakenOver() {
 		k.warnOfFormerRoot()
 	}
+	logUnsaved(k.journal.SaveLog(log.Records(), shown.History, pin.DepartedMs != departedMs))
 	state.pin = pin
 	state.history.Store(shown.History)
-	state.checkedMs.Store(nowMs())
 	state.log.Store(log)
 	return log, nil
 }

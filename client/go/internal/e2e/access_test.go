@@ -147,10 +147,6 @@ func TestTheJournalHasWhatTheBackupLacks(t *testing.T) {
 	w.seal(w.alice, stated(w.eve, false, true))
 	w.add(w.alice, about(v1.RosterOp_ROSTER_OP_REMOVE, w.bob, noRole))
 	must(0, w.rosterError())
-	for version := range uint64(3) {
-		list := &v1.GetDeviceListResponse{UserKey: []byte{byte(version)}}
-		w.alice.journal.noteDevices(&devices{user: "bob", version: (version + 2) % 3}, list)
-	}
 
 	w.restoreAccess(1, 60_000)
 	must(0, w.alice.HandIn(t.Context(), w))
@@ -162,19 +158,5 @@ func TestTheJournalHasWhatTheBackupLacks(t *testing.T) {
 	membership := membershipID(signed.Sum(w.entries[1].Event.Payload))
 	if len(journal.Events) != 1 || journal.Events[0].Membership != membership || journal.Events[0].Subject != subject {
 		t.Errorf("found the events %v, expected bob's removal", journal.Events)
-	}
-	if len(journal.Devices) != 1 || journal.Devices[0].List.UserKey[0] != 0 {
-		t.Errorf("found the lists %v, expected the newest", journal.Devices)
-	}
-}
-
-func TestAJournalStaysWithinItsLimits(t *testing.T) {
-	w := newWorld(t, stored())
-	for range 3 * journalItemsMax {
-		w.alice.journal.noteLoss(&v1.RosterEntry{Event: &v1.Signed{Payload: signed.Random(1000)}}, subject, hash{})
-	}
-	size := len(signed.Encode(w.alice.journalAfter(&v1.HandInResponse{})))
-	if kept := len(w.alice.journal.events.values()); kept > 2*journalItemsMax || size > 1<<20 || size < 1<<19 {
-		t.Errorf("found %d events in memory, and %d bytes to hand in", kept, size)
 	}
 }

@@ -180,6 +180,8 @@ func (k *Keys) verifyAudience(
 	own := k.identity.Device
 
 	found := &audience{roster: r, stored: answer.KeyringId, endChanges: k.ends.changes.Load()}
+	lists := &v1.Journal{}
+	defer func() { logUnsaved(k.journal.Record(lists)) }()
 	var hashed []byte
 	for _, user := range users {
 		member := shown[user]
@@ -192,6 +194,10 @@ func (k *Keys) verifyAudience(
 		}
 		if devices == nil {
 			continue
+		}
+		// A first list needs no journal, because its device publishes it again by signing in.
+		if devices.version > 1 {
+			lists.Devices = append(lists.Devices, &v1.JournalDevices{User: user, List: member.Devices, LearntMs: nowMs()})
 		}
 
 		hashed = append(hashed, slices.Concat([]byte(user+"\x00"), devices.fingerprint[:], devices.listHash[:])...)
@@ -298,7 +304,6 @@ func (k *Keys) admit(ctx context.Context, r *roster, member *v1.AudienceMember, 
 	if isUnended, err := k.dropEnded(ctx, r, found); !isUnended {
 		return nil, err
 	}
-	k.journal.noteDevices(found, member.Devices)
 
 	isRostersKey := found.fingerprint == r.current(user).fingerprint
 	log, err := k.accessAt(ctx, nil)

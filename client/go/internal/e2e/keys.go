@@ -18,6 +18,7 @@ import (
 
 	"unibus/internal/credentials"
 	"unibus/internal/fault"
+	"unibus/internal/journal"
 	"unibus/internal/names"
 	"unibus/internal/recent"
 	"unibus/internal/signed"
@@ -46,7 +47,7 @@ type Keys struct {
 	knownRoot atomic.Pointer[hash]
 	access    accessState
 	ends      knownEnds
-	journal   journal
+	journal   *journal.Journal
 
 	mu    sync.Mutex
 	rooms recent.Map[roomState]
@@ -81,6 +82,7 @@ func New(conn grpc.ClientConnInterface, cluster signed.Cluster, given *credentia
 		authorities: given.Authorities,
 		trust:       trust,
 		pins:        newPins(given.KeyStore, pinFolders(given.Authorities), cluster, given.Identity),
+		journal:     newJournal(given, cluster),
 		bases:       map[string]*Bases{},
 
 		namingSecrets: map[string]namingSecret{},
@@ -201,6 +203,9 @@ func (k *Keys) refresh(ctx context.Context, room string, seen *v1.RosterEntry) (
 			return nil, err
 		}
 
+		logUnsaved(k.journal.Record(&v1.Journal{Events: r.losses}))
+		r.losses = nil
+
 		if len(pin.Anchors) > 0 && pin.Anchors.pin().History < r.history {
 			fault.Warn("HISTORY_CUT", "the cluster was restored since this device last used the room",
 				"room", r.subject)
@@ -229,15 +234,8 @@ func keepsChanging(room string) error {
 	return fault.New(fault.EpochStale, "room %x: its members changed during each of %d attempts", room, AttemptsMax)
 }
 
-// newJournalledRoster returns an empty roster whose losses go to the journal.
-func (k *Keys) newJournalledRoster(room string) *roster {
-	r := newRoster(k.cluster, room)
-	r.journal = &k.journal
-	return r
-}
-
 func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen *v1.RosterEntry) (*roster, error) {
-	r := k.newJournalledRoster(room)
+	r := newRoster(k.cluster, room)
 	isExtended := false
 	if known != nil {
 		r = known.clone()
@@ -258,7 +256,7 @@ func (k *Keys) fetchRoster(ctx context.Context, room string, known *roster, seen
 		case err != nil:
 			return nil, err
 		case len(r.events) > 0 && page.History != r.history:
-			r = k.newJournalledRoster(room)
+			r = newRoster(k.cluster, room)
 			isExtended = false
 			restores++
 			continue

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"unibus/internal/fault"
+	"unibus/internal/journal"
 	"unibus/internal/names"
 	"unibus/internal/signed"
 	v1 "unibus/v1"
@@ -64,8 +65,8 @@ type event struct {
 type roster struct {
 	cluster signed.Cluster
 	room    string
-	// journal is told of each event that takes a right away. It may be nil.
-	journal *journal
+	// losses has the recent events that took a right away, until they are given to the journal.
+	losses []*v1.JournalEvent
 
 	subject   string
 	createdMs uint64
@@ -499,8 +500,8 @@ func (r *roster) recordStanding(entry *v1.RosterEntry, e *v1.RosterEvent, eventH
 		r.ended[before.membership] = true
 		r.members--
 	}
-	if after.role < before.role && r.journal != nil {
-		r.journal.noteLoss(entry, r.subject, before.membership)
+	if after.role < before.role && e.CreatedMs >= nowMs()-journal.RetentionMs {
+		r.losses = append(r.losses, journalEvent(entry, r.subject, before.membership))
 	}
 	delete(r.admins, e.SubjectUser)
 	if after.role == adminRole {

@@ -122,7 +122,7 @@ func (p page) hasSeveralOwners() bool {
 func writePage(dir, name string, p page) error {
 	content := p.encode()
 	if len(content) <= pageBytesMax || !p.hasSeveralOwners() {
-		return replaceFile(dir, name, content)
+		return ReplaceFile(dir, name, content)
 	}
 
 	parts := map[string]page{}
@@ -138,14 +138,14 @@ func writePage(dir, name string, p page) error {
 			return err
 		}
 	}
-	if err := syncDir(dir); err != nil {
+	if err := SyncDir(dir); err != nil {
 		return err
 	}
-	return replaceFile(dir, name, page(nil).encode())
+	return ReplaceFile(dir, name, page(nil).encode())
 }
 
-// replaceFile needs the exclusive lock, because all writers use one draft.
-func replaceFile(dir, name string, content []byte) error {
+// ReplaceFile replaces a file in one step. It needs the exclusive lock, because all writers use one draft.
+func ReplaceFile(dir, name string, content []byte) error {
 	draft := filepath.Join(dir, draftName)
 	// A writer that was killed may have left its draft.
 	os.Remove(draft)
@@ -165,7 +165,8 @@ func replaceFile(dir, name string, content []byte) error {
 	return os.Rename(draft, filepath.Join(dir, name))
 }
 
-func syncDir(dir string) error {
+// SyncDir makes the names in a folder durable.
+func SyncDir(dir string) error {
 	file, err := os.Open(dir)
 	if err != nil {
 		return err

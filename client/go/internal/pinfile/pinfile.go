@@ -121,6 +121,15 @@ func (s *Store) lock(isChange bool) (*os.File, error) {
 	return waitForLock(file, syscall.LOCK_SH)
 }
 
+// Lock creates a folder, and takes its exclusive lock, which lasts until the file is closed.
+func Lock(dir string) (*os.File, error) {
+	file, err := createLock(dir)
+	if err != nil {
+		return nil, err
+	}
+	return waitForLock(file, syscall.LOCK_EX)
+}
+
 func createLock(dir string) (*os.File, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -160,7 +169,7 @@ func (s *Store) CopyTo(dir string) error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(lock.Close(), syncDir(draft)); err != nil {
+	if err := errors.Join(lock.Close(), SyncDir(draft)); err != nil {
 		return err
 	}
 	return os.Rename(draft, dir)
@@ -277,5 +286,5 @@ func (r *Records) Commit() {
 		// The page may have been split.
 		delete(r.pages, name)
 	}
-	r.err = syncDir(r.store.dir)
+	r.err = SyncDir(r.store.dir)
 }

@@ -43,6 +43,8 @@ type Conn struct {
 	Trace func(context.Context) (traceparent, tracestate string)
 	// OnClosed hands the journal to a node that has refused a call because the cluster is closed. It may be nil.
 	OnClosed func(context.Context, grpc.ClientConnInterface) error
+	// OnSignIn is told the cluster's history at each sign-in. It must not block, and may be nil.
+	OnSignIn func(history uint64)
 
 	identity *signed.Identity
 	tls      *tls.Config

@@ -126,6 +126,9 @@ func (c *Conn) signIn(ctx context.Context, n *node, isFirst bool) (*token, error
 	if proto.Unmarshal(answer.Topology, topology) == nil {
 		c.learn(n, topology)
 	}
+	if c.OnSignIn != nil {
+		c.OnSignIn(answer.History)
+	}
 
 	lifetime := time.Duration(lifetimeMs) * time.Millisecond
 	encoded := signed.Encode(answer.Token)
