@@ -130,9 +130,9 @@ func (l lease) settlement(sequence uint64, result v1.Settlement_Outcome, delayMs
 func (l lease) lossOf(job *receipt) error {
 	subject := l.fetched.Batch.Subject
 	const problem = "sequence %d of %s was taken from this worker, so this run of it does not count: the worker " +
-		"did not renew it within the consumer's ack wait, or a command has moved or deleted it"
+		"did not renew it within the consumer's ack wait, a command has moved or deleted it, or the cluster was restored"
 	err := fault.Because(fault.New(fault.OutOfOrder, problem, job.sequence, subject), context.Canceled)
-	remedy := fmt.Sprintf("for its state, run: unibusctl explain %s %d", subject, job.sequence)
+	remedy := fmt.Sprintf("for its state, run: unibusctl explain %s %d --consumer %s", subject, job.sequence, l.name)
 	return fault.Advise(fault.ForbidRetry(err), remedy)
 }
 

@@ -117,8 +117,8 @@ impl fmt::Display for Notice {
             Self::Lost { subject, sequence } => write!(
                 f,
                 "sequence {sequence} of {subject} was taken from this worker, so this run of it does not count: the worker \
-                 did not renew it within the consumer's ack wait, or a command has moved or deleted it; for its state, run: \
-                 unibusctl explain {subject} {sequence}"
+                 did not renew it within the consumer's ack wait, a command has moved or deleted it, or the cluster was \
+                 restored; for its state, run: unibusctl explain {subject} {sequence} --consumer NAME"
             ),
             Self::Blocked { subject, sequence } => write!(
                 f,
