@@ -10,6 +10,7 @@ use std::thread;
 
 use crate::dev::{Dev, Home, SHARDS, until};
 use crate::rotation::pin_rooms_in;
+use futures::future::try_join_all;
 use unibus_client::proto::files::{Identity, Profile};
 use unibus_client::{Message, Unibus};
 use unibus_host::backup::BackupDir;
@@ -156,13 +157,17 @@ fn files_come_back_with_their_room(dev: &Dev) {
     }
 }
 
-/// Publishes the message that names a file once more.
-async fn name_again(dev: &Dev, room: &str, sequence: u64) {
+async fn admin_bus(dev: &Dev) -> Unibus {
     let home = dev.home.path();
     let profile = Profile::load(&home.join("config/unibus/profiles/dev.json")).unwrap();
     let identity = Identity::load(&profile.identity).unwrap();
     let bus = Unibus::from_identity(identity, &profile.ca, profile.nodes).await.unwrap();
-    let bus = bus.keys_in(home.join("data/unibus/keys"));
+    bus.keys_in(home.join("data/unibus/keys"))
+}
+
+/// Publishes the message that names a file once more.
+async fn name_again(dev: &Dev, room: &str, sequence: u64) {
+    let bus = admin_bus(dev).await;
     let named = bus.subscribe(room).from_sequence(sequence).await.unwrap().next().await.unwrap().unwrap();
     let publisher = bus.publisher_with(room, unibus_client::internal::keep_protocol_headers).await.unwrap();
     publisher.send(Message::of_blob(&named.blob().unwrap())).await.unwrap();
@@ -185,6 +190,38 @@ fn a_pipe_carries_a_whole_backup(dev: &Dev) {
     let said = dev.fails("head -c 20000 whole.tar | unibusctl backup verify -", &[1]);
     assert!(said.contains("cut off"), "{said}");
     dev.fails("unibusctl backup create - --keep 2 > none", &[2]);
+}
+
+#[test]
+fn a_backup_under_load_has_no_message_without_the_one_that_has_caused_it() {
+    // Enough rooms that each shard gets some.
+    let rooms: Vec<String> = (0..12).map(|number| format!("step.{number}")).collect();
+    let dev = Dev::start();
+    for room in &rooms {
+        dev.ok(&format!("unibusctl room create {room} --plaintext"));
+    }
+
+    // Each message is published once the one in the room before is acknowledged.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let bus = admin_bus(&dev).await;
+        let publishers = try_join_all(rooms.iter().map(|room| bus.publisher(room))).await.unwrap();
+        let publish_round = async || {
+            for publisher in &publishers {
+                publisher.send(Message::new("x")).await.unwrap();
+            }
+        };
+        publish_round().await;
+        let mut backup = dev.home.command("unibusctl").args(["backup", "create", "saved"]).spawn().unwrap();
+        while backup.try_wait().unwrap().is_none() {
+            publish_round().await;
+        }
+        assert!(backup.wait().unwrap().success());
+    });
+
+    let count = |room| dev.ok(&format!("unibusctl sub {room} --from earliest --raw --backup saved")).len();
+    let counts: Vec<usize> = rooms.iter().map(count).collect();
+    assert!(counts.is_sorted_by(|earlier, later| earlier >= later), "{counts:?}");
+    assert!(counts[11] > 0 && counts[0] - counts[11] <= 1, "{counts:?}");
 }
 
 #[test]

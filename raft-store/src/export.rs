@@ -3,11 +3,14 @@
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use tokio::sync::{MutexGuard, SemaphorePermit};
 
+use crate::checkpoint::Current;
 use crate::env::{Disk, DiskFile, Env, OpenMode};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::{FileHasher, FileSum};
 use crate::group::Group;
+use crate::replica::Begun;
 use crate::snapshot::SnapshotData;
 
 /// Bytes per read of an exported file: small enough not to block a shared connection, large enough to need few reads.
@@ -37,8 +40,52 @@ impl<E: Env> Group<E> {
         while built.index().unwrap_or(0) < applied {
             built = self.build_snapshot().await?;
         }
-        let data = self.0.replica.snapshots.export(&built);
-        Ok(Exported { env: env.clone(), group: self.clone(), data })
+        Ok(self.export_built(env, &built))
+    }
+
+    fn export_built(&self, env: &E, built: &SnapshotData) -> Exported<E> {
+        Exported { env: env.clone(), group: self.clone(), data: self.0.replica.snapshots.export(built) }
+    }
+}
+
+/// The groups of a store, locked so that their snapshots can begin at one instant. While it exists, they write no other
+/// checkpoint and build no other snapshot.
+pub struct LockedGroups<'a, E: Env> {
+    trees: Vec<(&'a Group<E>, MutexGuard<'a, Current<E>>)>,
+    turn: SemaphorePermit<'a>,
+}
+
+impl<'a, E: Env> LockedGroups<'a, E> {
+    /// Locks `groups`, which must not be empty. Each writes a checkpoint first, so that little is left to freeze.
+    pub async fn new(groups: &[&'a Group<E>]) -> Result<Self, StoreError> {
+        for group in groups {
+            drop(group.0.replica.checkpoint(&group.0.synced).await?);
+        }
+        let turn = groups[0].turn_to_build().await?;
+        let mut trees = Vec::new();
+        for &group in groups {
+            trees.push((group, group.0.replica.checkpoints.hold().await));
+        }
+        Ok(Self { trees, turn })
+    }
+
+    /// Fixes the snapshots at what each group has applied now, without any I/O. Returns false if a group cannot begin a
+    /// checkpoint now; the groups must then be locked anew.
+    pub fn freeze(&self) -> bool {
+        self.trees.iter().all(|(group, tree)| group.0.replica.begin_checkpoint(tree) == Begun::Now)
+    }
+
+    /// Builds the snapshots that [`freeze`](Self::freeze) has fixed, and appends them to `exported`. The caller must end
+    /// them, also after an error.
+    pub async fn export(mut self, env: &E, exported: &mut Vec<Exported<E>>) -> Result<(), StoreError> {
+        for (group, tree) in &mut self.trees {
+            group.0.replica.finish_checkpoint(tree, &group.0.synced).await?;
+        }
+        for (group, tree) in self.trees {
+            let built = group.build_snapshot_of(tree, &self.turn).await?;
+            exported.push(group.export_built(env, &built));
+        }
+        Ok(())
     }
 }
 

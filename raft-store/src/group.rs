@@ -11,11 +11,12 @@ use openraft::errors::{
     ClientWriteError, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
 };
 use openraft::{RaftState, ReadPolicy, ServerState};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{MutexGuard, Semaphore, SemaphorePermit, mpsc};
 use unibus_machine::Machine;
 use unibus_proto::id::{DirectoryId, GroupId, NodeId};
 use unibus_proto::{log, peer};
 
+use crate::checkpoint::Current;
 use crate::codec::{decode_vote, encode_vote};
 use crate::env::{Env, WatchReceiver, timeout};
 use crate::error::StoreError;
@@ -186,6 +187,12 @@ impl<E: Env> Group<E> {
         membership.voter_ids().count()
     }
 
+    /// Returns the term and the leader of the last entry that this node has applied.
+    pub fn applied_leadership(&self) -> Option<(u64, NodeId)> {
+        let leader = self.0.replica.applied_meta().last_log_id?.leader_id;
+        Some((leader.term, leader.node_id))
+    }
+
     /// Proposes an encoded [`log::Proposal`]. Returns once it is committed and applied here.
     pub async fn propose(&self, proposal: Bytes) -> Result<Committed, ProposeError> {
         match self.0.raft.client_write(Proposal(proposal)).await {
@@ -351,12 +358,28 @@ impl<E: Env> Group<E> {
     }
 
     pub(crate) async fn build_snapshot(&self) -> Result<SnapshotData, StoreError> {
-        let stopped = |why: String| StoreError::Raft { group: self.id(), why };
         // Other groups must not wait for this group's rewrites.
         self.0.replica.wait_for_rewrites().await?;
-        let _one = self.0.snapshot_build_lock.acquire().await.map_err(|_| stopped("the store is shut down".into()))?;
+        let turn = self.turn_to_build().await?;
+        let current = self.0.replica.checkpoint(&self.0.synced).await?;
+        self.build_snapshot_of(current, &turn).await
+    }
+
+    /// Waits until no group of the store builds a snapshot, and keeps the others from beginning one.
+    pub(crate) async fn turn_to_build(&self) -> Result<SemaphorePermit<'_>, StoreError> {
+        let turn = self.0.snapshot_build_lock.acquire().await;
+        turn.map_err(|_| StoreError::Raft { group: self.id(), why: "the store is shut down".into() })
+    }
+
+    /// Builds a snapshot of the checkpoint in the tree, and purges the log that no snapshot needs any longer.
+    pub(crate) async fn build_snapshot_of(
+        &self,
+        current: MutexGuard<'_, Current<E>>,
+        _turn: &SemaphorePermit<'_>,
+    ) -> Result<SnapshotData, StoreError> {
+        let stopped = |why: String| StoreError::Raft { group: self.id(), why };
         let had_older = self.0.replica.snapshots.purge_bound().is_some();
-        let built = self.0.replica.build_snapshot(&self.0.synced).await?;
+        let built = self.0.replica.build_snapshot_of(current).await?;
         self.0.raft.trigger().snapshot().await.map_err(|e| stopped(e.to_string()))?;
         if let Some(bound) = self.0.replica.snapshots.purge_bound() {
             self.0.raft.trigger().purge_log(bound).await.map_err(|e| stopped(e.to_string()))?;

@@ -27,6 +27,7 @@ use crate::tables::{StateHash, Tables};
 use crate::types::{Entry, Payload, ProposalReply, SnapshotMeta, StoredMembership};
 use crate::wal::GroupLog;
 use crate::watched::{WatchReceiverOf, Watched};
+pub(crate) use checkpoint::Begun;
 pub(crate) use renewal::TreeRenewer;
 pub(crate) use rewrite::RewriteLimiter;
 use state::State;

@@ -805,7 +805,7 @@ pub struct NodeRequest {
     /// Exactly one.
     #[prost(
         oneof = "node_request::Request",
-        tags = "2, 3, 4, 20, 21, 30, 31, 40, 50, 60, 70"
+        tags = "2, 3, 4, 20, 21, 30, 31, 40, 50, 60, 70, 80"
     )]
     pub request: ::core::option::Option<node_request::Request>,
 }
@@ -848,6 +848,9 @@ pub mod node_request {
         /// List the workers that are connected to the receiver. Only if every node has feature level 13.
         #[prost(message, tag = "70")]
         WorkerQuery(super::WorkerQuery),
+        /// Pause or resume the proposals of the groups that the receiver leads. Only if every node has feature level 15.
+        #[prost(message, tag = "80")]
+        Pause(super::Pause),
     }
 }
 /// Requests an answer once entries are applied, each in its group.
@@ -1006,7 +1009,7 @@ pub struct NodeResponse {
     /// Exactly one.
     #[prost(
         oneof = "node_response::Response",
-        tags = "2, 3, 4, 5, 20, 21, 30, 31, 40, 50, 60, 70"
+        tags = "2, 3, 4, 5, 20, 21, 30, 31, 40, 50, 60, 70, 80"
     )]
     pub response: ::core::option::Option<node_response::Response>,
 }
@@ -1051,6 +1054,9 @@ pub mod node_response {
         /// The answer to WorkerQuery.
         #[prost(message, tag = "70")]
         WorkerReport(super::WorkerReport),
+        /// The answer to Pause.
+        #[prost(message, tag = "80")]
+        Paused(super::Paused),
     }
 }
 /// The command was committed and applied.
@@ -1360,6 +1366,20 @@ pub struct Wiped {
     /// Number of the newest wipe that is complete there.
     #[prost(uint64, tag = "1")]
     pub number: u64,
+}
+/// Makes a node hold back new proposals while a backup fixes its instant. The pause ends by itself after about a second.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pause {
+    /// Ends the sender's pause instead of beginning one.
+    #[prost(bool, tag = "1")]
+    pub ends: bool,
+}
+/// The state of the sender's pause.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Paused {
+    /// The pause has begun, or has lasted until the request that ends it. A node keeps one pause at a time.
+    #[prost(bool, tag = "1")]
+    pub holds: bool,
 }
 /// Requests the workers that are connected to a node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

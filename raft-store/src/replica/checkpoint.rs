@@ -40,9 +40,16 @@ pub(super) struct PendingCheckpoint {
     overlay: Arc<Overlay>,
 }
 
-/// The error when a checkpoint cannot begin yet, because the log has ordered a segment file to be rewritten (compacted)
-/// and the new file is not written yet.
-struct RewritePending;
+/// The outcome of an attempt to begin a checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Begun {
+    /// The checkpoint has all that is applied now.
+    Now,
+    /// An earlier checkpoint is unfinished, and comes first.
+    Earlier,
+    /// The log has ordered a segment file to be rewritten (compacted), and the new file is not written yet.
+    Blocked,
+}
 
 /// Creates the state machine's row storage on top of the current on-disk tree, which the caller has locked.
 pub(super) fn build_tables<E: Env>(
@@ -58,29 +65,40 @@ impl<E: Env> Replica<E> {
     /// Writes a checkpoint, which saves all applied changes in the on-disk key-value map (the tree). Returns the tree's
     /// lock guard. The tree stays at this checkpoint while the guard is held.
     pub(crate) async fn checkpoint(&self, synced: &LogSynced) -> Result<MutexGuard<'_, Current<E>>, StoreError> {
-        let (mut current, sealed) = loop {
+        let mut current = loop {
             // The tree is not held meanwhile, since a snapshot from another node may be what ends the wait.
             self.wait_for_rewrites().await?;
             let current = self.checkpoints.hold().await;
-            if let Ok(sealed) = self.begin_checkpoint(&current) {
-                break (current, sealed);
+            if self.begin_checkpoint(&current) != Begun::Blocked {
+                break current;
             }
         };
-        let Some(PendingCheckpoint { marker, overlay }) = sealed else { return Ok(current) };
+        self.finish_checkpoint(&mut current, synced).await?;
+        Ok(current)
+    }
+
+    /// Writes the checkpoint that has begun to the tree, if there is one.
+    pub(crate) async fn finish_checkpoint(
+        &self,
+        current: &mut Current<E>,
+        synced: &LogSynced,
+    ) -> Result<(), StoreError> {
+        let pending = self.pending_checkpoint().clone();
+        let Some(PendingCheckpoint { marker, overlay }) = pending else { return Ok(()) };
         if let Some(index) = marker.index() {
             synced(index).await.map_err(io_at("wait for the log of", self.segments.dir()))?;
         }
         // The holder of this turn waits only for the disk, never for a tree that another task holds.
         let _turn = self.checkpoint_lock.lock().await;
         self.segments.sync().await.map_err(io_at("sync segments in", self.segments.dir()))?;
-        let saved = Box::pin(self.checkpoints.save(&mut current, marker, &overlay)).await;
+        let saved = Box::pin(self.checkpoints.save(current, marker, &overlay)).await;
         saved.inspect_err(|error| self.report_if_tree_damaged(error))?;
         drop(overlay);
         *self.pending_checkpoint() = None;
         let left = self.write().machine.rows_as_mut::<Tables>().written();
         drop(left);
         self.last_checkpoint_index.update(|index| *index = current.marker().index().unwrap_or(0));
-        Ok(current)
+        Ok(())
     }
 
     /// Stops the node if `error` says that the group's on-disk key-value map (its tree) is damaged.
@@ -90,28 +108,32 @@ impl<E: Env> Replica<E> {
         }
     }
 
-    /// Begins a checkpoint by freezing the rows changed in memory, or returns the checkpoint that is still unfinished.
-    /// Returns `None` if nothing was applied since the last checkpoint.
-    fn begin_checkpoint(&self, current: &Current<E>) -> Result<Option<PendingCheckpoint>, RewritePending> {
+    /// Begins a checkpoint by freezing the rows changed in memory.
+    pub(crate) fn begin_checkpoint(&self, current: &Current<E>) -> Begun {
         let mut sealed = self.pending_checkpoint();
-        if sealed.is_none() {
-            let mut state = self.write();
-            if !self.segments.pending().is_empty() {
-                return Err(RewritePending);
+        if sealed.is_some() {
+            // The earlier checkpoint lacks the rows for which another one was requested since.
+            if self.is_checkpoint_requested.load(Ordering::Relaxed) {
+                self.checkpoint_request_count.update(|asked| *asked += 1);
             }
-            // This answers the request, even if an install left nothing to write.
-            self.log_bytes_since_checkpoint.store(0, Ordering::Relaxed);
-            self.is_checkpoint_requested.store(false, Ordering::Relaxed);
-            let meta = state.applied_meta();
-            if meta == current.marker().meta {
-                return Ok(None);
-            }
+            return Begun::Earlier;
+        }
+        let mut state = self.write();
+        if !self.segments.pending().is_empty() {
+            return Begun::Blocked;
+        }
+
+        // This answers the request, even if an install left nothing to write.
+        self.log_bytes_since_checkpoint.store(0, Ordering::Relaxed);
+        self.is_checkpoint_requested.store(false, Ordering::Relaxed);
+        let meta = state.applied_meta();
+        if meta != current.marker().meta {
             let sum = state.machine.rows_as_mut::<Tables>().sum();
             let overlay = state.machine.rows_as_mut::<Tables>().seal();
             let marker = Marker { meta, sum, segments: self.segments.manifest() };
             *sealed = Some(PendingCheckpoint { marker, overlay });
         }
-        Ok(sealed.clone())
+        Begun::Now
     }
 
     /// Adds `log_bytes` to the log applied since the last checkpoint, and requests a checkpoint if one is due.
@@ -145,10 +167,17 @@ impl<E: Env> Replica<E> {
         *self.last_checkpoint_index.subscribe().borrow_watched()
     }
 
-    /// Writes a checkpoint and builds a snapshot from the tree, while `apply` continues. If nothing was applied since
-    /// the newest snapshot, returns that snapshot instead, and deletes the files that only older snapshots need.
+    /// Writes a checkpoint and builds a snapshot from it, while `apply` continues.
     pub(crate) async fn build_snapshot(&self, synced: &LogSynced) -> Result<SnapshotData, StoreError> {
-        let mut current = self.checkpoint(synced).await?;
+        self.build_snapshot_of(self.checkpoint(synced).await?).await
+    }
+
+    /// Builds a snapshot from the tree. If the newest snapshot has the same checkpoint, returns that snapshot instead,
+    /// and deletes the files that only older snapshots need.
+    pub(crate) async fn build_snapshot_of(
+        &self,
+        mut current: MutexGuard<'_, Current<E>>,
+    ) -> Result<SnapshotData, StoreError> {
         let Marker { meta, sum, segments } = current.marker().clone();
         if let Some(newest) = self.snapshots.current().filter(|newest| *newest.meta() == meta)
             && Box::pin(self.snapshots.delete_older_files(&newest)).await?

@@ -314,6 +314,7 @@ impl<E: Env> Responder for Service<E> {
             Request::Confirm(confirm) => self.serve_confirm(confirm).await,
             Request::WipeQuery(query) => self.serve_wipe_query(query),
             Request::WorkerQuery(query) => Response::WorkerReport(self.worker_report(&query)),
+            Request::Pause(pause) => Response::Paused(self.shards().serve_pause(peer, pause)),
             Request::SignIn(request) => self.serve_sign_in(request).await,
             #[allow(unreachable_patterns, reason = "requests of later versions")]
             _ => Response::Error(NodeError {

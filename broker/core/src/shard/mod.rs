@@ -12,6 +12,7 @@ mod geography;
 mod leaders;
 mod level;
 mod outage;
+mod pause;
 pub mod placement;
 pub mod propose;
 pub(crate) mod reconcile;
@@ -47,6 +48,7 @@ use commands::CommandQueues;
 use fitness::LeaderFitness;
 use geography::OwnPlacement;
 use outage::Uptime;
+use pause::ProposalPause;
 use staleness::Staleness;
 
 /// Maximum number of users whose shard a node remembers.
@@ -75,6 +77,7 @@ struct ShardsInner<E: Env> {
     counters: Arc<Counters>,
     fitness: LeaderFitness<E>,
     placement: OwnPlacement<E>,
+    pause: ProposalPause,
     started: InstantOf<E>,
     /// The shards of recent users. Computing one takes a hash for each shard.
     user_shards: Mutex<BTreeMap<Handle, GroupId>>,
@@ -142,6 +145,7 @@ impl<E: Env> Shards<E> {
             counters,
             fitness,
             placement: OwnPlacement::new(),
+            pause: ProposalPause::default(),
             started,
             user_shards: Mutex::default(),
         };

@@ -212,6 +212,7 @@ impl<E: Env> Shards<E> {
         proposal: &UnstampedProposal,
         deadline: &mut Deadline<E>,
     ) -> AttemptOutcome {
+        self.inner.pause.wait().await;
         let stamped = match self.stamp(group) {
             Ok(at_ms) => self.mark_if_after_outage(group, at_ms, proposal.encode(Some(at_ms))),
             // The leader has just started, and is about to learn the agreed time.

@@ -1,12 +1,15 @@
 //! Backups of the cluster while it runs: a snapshot of each group on this node, and their files on request.
 //!
-//! The snapshot of meta is taken first. Whatever it records about other groups, such as an active room, was stored in
-//! those groups before, so a restored cluster can finish operations that span groups as it does after a crash. Anything
-//! created after meta's snapshot may be missing.
+//! The snapshots show one instant, for which the leaders pause their proposals. Otherwise a backup could have the
+//! acknowledgement of a job in one shard, and lack its result in another.
+//!
+//! If the leaders cannot pause, the snapshots are taken one after another, meta first. Whatever meta records about other
+//! groups, such as an active room, was stored in those groups before, so a restored cluster can finish operations that
+//! span groups as it does after a crash.
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use unibus_proto::code::{ErrorCode, Retry};
@@ -20,7 +23,7 @@ use unibus_proto::v1::{
 };
 use unibus_raft_store::env::{Env, Instant, now, sleep, spawn, timeout};
 use unibus_raft_store::error::StoreError;
-use unibus_raft_store::export::Exported;
+use unibus_raft_store::export::{Exported, LockedGroups};
 use unibus_raft_store::mutants;
 
 use super::pace::BackupThrottle;
@@ -38,7 +41,11 @@ const READ_BARRIER_ATTEMPTS_MAX: u32 = 5;
 /// Maximum time that a backup waits for the bytes of deleted messages to be removed from the segment files. The backup
 /// then proceeds, because a backup with some deleted messages is better than none.
 const WIPE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause before a backup retries a read barrier, or checks again whether a wipe is done.
+/// The feature level from which nodes can pause their proposals for a backup.
+const PAUSE_LEVEL: u32 = 15;
+/// Maximum number of pauses that a backup tries. An election, a compaction or another backup can spoil one.
+const PAUSE_ATTEMPTS_MAX: u32 = 5;
+/// Delay before a backup retries a read barrier or a pause, or checks again whether a wipe is done.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The stream of parts that a backup sends to its client.
@@ -127,16 +134,15 @@ impl<E: Env> Service<E> {
         if timeout::<E, _>(WIPE_TIMEOUT, rewritten).await.is_none_or(|all| all.iter().any(Result::is_err)) {
             tracing::warn!("the backup goes on before all deleted messages have left the segments, and may hold some");
         }
-        for group in self.shards().ids() {
-            let snapshot = self.export_group_snapshot(group).await?;
+        self.export_snapshots(exported).await?;
+        for snapshot in exported.iter() {
             let files = snapshot.files().map(|sum| BackupFile { hash: sum.hash.to_vec().into(), length: sum.length });
             let part = BackupGroup {
-                group: group.0,
+                group: snapshot.group().id().0,
                 index: snapshot.index(),
                 manifest: snapshot.manifest(),
                 files: files.collect(),
             };
-            exported.push(snapshot);
             send_part::<E>(parts, Part::Group(part)).await?;
         }
         let (began, mut pace) = (now::<E>(), BackupThrottle::new(self.applied_entry_count()));
@@ -152,7 +158,7 @@ impl<E: Env> Service<E> {
 
     /// Waits until no segment of a shard has the bytes of a message that was deleted before the call.
     async fn wait_for_wipe(&self, shard: GroupId) -> Outcome<()> {
-        self.read_barrier_with_retries(shard).await?;
+        self.read_barrier(shard).await?;
         let number = self.shards().begin_wipe(shard).await?;
         while self.shards().group(shard)?.view(|machine| machine.wipes().done) < number {
             sleep::<E>(RETRY_PAUSE).await;
@@ -180,22 +186,47 @@ impl<E: Env> Service<E> {
         }
     }
 
-    async fn read_barrier_with_retries(&self, group: GroupId) -> Outcome<()> {
+    async fn read_barrier(&self, group: GroupId) -> Outcome<()> {
         if mutants::is("backup-unconfirmed") { Ok(()) } else { self.shards().barrier(group).await }
     }
 
-    /// Builds a snapshot of `group` for a backup, with everything that the group committed before the call.
-    async fn export_group_snapshot(&self, group: GroupId) -> Outcome<Exported<E>> {
+    /// Builds a snapshot of each group, with everything that the cluster committed before the call.
+    async fn export_snapshots(&self, exported: &mut Vec<Exported<E>>) -> Outcome<()> {
+        let env = &self.inner.parts.env;
+        let groups = self.shards().ids().map(|id| self.shards().group(id)).collect::<Result<Vec<_>, _>>()?;
+        let failed = |error: StoreError| backup_interrupted_failure(&format!("take the snapshots: {error}"));
+        let catch_up = || try_join_all(self.shards().ids().map(|group| self.read_barrier(group)));
+
+        let attempts = if self.shards().feature_level() >= PAUSE_LEVEL { PAUSE_ATTEMPTS_MAX } else { 0 };
+        for _ in 0..attempts {
+            // The pause is short if this node knows the leaders, and lacks only the last entries.
+            try_join_all(self.shards().ids().map(|group| self.read_barrier_with_retries(group))).await?;
+            let locked = LockedGroups::new(&groups).await.map_err(failed)?;
+            if self.shards().while_paused(async { catch_up().await.is_ok() && locked.freeze() }).await {
+                return locked.export(env, exported).await.map_err(failed);
+            }
+            drop(locked);
+            sleep::<E>(RETRY_PAUSE).await;
+        }
+
+        tracing::warn!("the leaders could not pause for the backup, so its groups may be some moments apart");
+        for group in groups {
+            self.read_barrier_with_retries(group.id()).await?;
+            exported.push(group.export(env).await.map_err(failed)?);
+        }
+        Ok(())
+    }
+
+    async fn read_barrier_with_retries(&self, group: GroupId) -> Outcome<()> {
         let mut attempt = 1;
-        while let Err(failure) = self.read_barrier_with_retries(group).await {
+        while let Err(failure) = self.read_barrier(group).await {
             if attempt == READ_BARRIER_ATTEMPTS_MAX || failure.code.retry() != Retry::Safe {
                 return Err(failure);
             }
             attempt += 1;
             sleep::<E>(RETRY_PAUSE).await;
         }
-        let exported = self.shards().group(group)?.export(&self.inner.parts.env).await;
-        exported.map_err(|error| backup_interrupted_failure(&format!("snapshot of group {group}: {error}")))
+        Ok(())
     }
 }
 
