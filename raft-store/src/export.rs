@@ -1,12 +1,13 @@
 //! Exports snapshots for a backup. Their files are kept until the export ends, and are verified as they are read.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{MutexGuard, SemaphorePermit};
 
 use crate::checkpoint::Current;
-use crate::env::{Disk, DiskFile, Env, OpenMode};
+use crate::env::{Disk, DiskFile, Env, OpenMode, timeout};
 use crate::error::{Damage, StoreError, io_at};
 use crate::file_hash::{FileHasher, FileSum};
 use crate::group::Group;
@@ -15,6 +16,9 @@ use crate::snapshot::SnapshotData;
 
 /// Bytes per read of an exported file: small enough not to block a shared connection, large enough to need few reads.
 const READ_CHUNK_BYTES: u64 = 256 << 10;
+/// Maximum wait for one group's tree while others are locked. It is enough for a checkpoint, but not for the installation
+/// of a large snapshot.
+const TREE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A group's snapshot that is being exported for a backup. Its files are not deleted until [`end`](Self::end).
 pub struct Exported<E: Env> {
@@ -57,16 +61,20 @@ pub struct LockedGroups<'a, E: Env> {
 
 impl<'a, E: Env> LockedGroups<'a, E> {
     /// Locks `groups`, which must not be empty. Each writes a checkpoint first, so that little is left to freeze.
-    pub async fn new(groups: &[&'a Group<E>]) -> Result<Self, StoreError> {
+    /// Returns `None` if the tree of a group stays busy.
+    pub async fn new(groups: &[&'a Group<E>]) -> Result<Option<Self>, StoreError> {
         for group in groups {
             drop(group.0.replica.checkpoint(&group.0.synced).await?);
         }
         let turn = groups[0].turn_to_build().await?;
         let mut trees = Vec::new();
         for &group in groups {
-            trees.push((group, group.0.replica.checkpoints.hold().await));
+            let Some(tree) = timeout::<E, _>(TREE_WAIT_MAX, group.0.replica.checkpoints.hold()).await else {
+                return Ok(None);
+            };
+            trees.push((group, tree));
         }
-        Ok(Self { trees, turn })
+        Ok(Some(Self { trees, turn }))
     }
 
     /// Fixes the snapshots at what each group has applied now, without any I/O. Returns false if a group cannot begin a
@@ -75,16 +83,20 @@ impl<'a, E: Env> LockedGroups<'a, E> {
         self.trees.iter().all(|(group, tree)| group.0.replica.begin_checkpoint(tree) == Begun::Now)
     }
 
-    /// Builds the snapshots that [`freeze`](Self::freeze) has fixed, and appends them to `exported`. The caller must end
-    /// them, also after an error.
+    /// Builds the snapshots that [`freeze`](Self::freeze) has fixed, and puts them into `exported`, by group. The caller
+    /// must end them, also after an error.
     pub async fn export(mut self, env: &E, exported: &mut Vec<Exported<E>>) -> Result<(), StoreError> {
         for (group, tree) in &mut self.trees {
             group.0.replica.finish_checkpoint(tree, &group.0.synced).await?;
         }
-        for (group, tree) in self.trees {
+        // A group that needs a checkpoint would soon stop applying entries. Of the others, the quickest comes first.
+        let rank = |group: &Group<E>| (!group.0.replica.needs_checkpoint(), group.0.replica.row_bytes());
+        while let Some(next) = (0..self.trees.len()).min_by_key(|&at| rank(self.trees[at].0)) {
+            let (group, tree) = self.trees.remove(next);
             let built = group.build_snapshot_of(tree, &self.turn).await?;
             exported.push(group.export_built(env, &built));
         }
+        exported.sort_by_key(|snapshot| snapshot.group.id());
         Ok(())
     }
 }

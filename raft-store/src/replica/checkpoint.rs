@@ -113,7 +113,7 @@ impl<E: Env> Replica<E> {
         let mut sealed = self.pending_checkpoint();
         if sealed.is_some() {
             // The earlier checkpoint lacks the rows for which another one was requested since.
-            if self.is_checkpoint_requested.load(Ordering::Relaxed) {
+            if self.needs_checkpoint() {
                 self.checkpoint_request_count.update(|asked| *asked += 1);
             }
             return Begun::Earlier;
@@ -134,6 +134,11 @@ impl<E: Env> Replica<E> {
             *sealed = Some(PendingCheckpoint { marker, overlay });
         }
         Begun::Now
+    }
+
+    /// Returns whether a checkpoint has been requested and has not begun yet.
+    pub(crate) fn needs_checkpoint(&self) -> bool {
+        self.is_checkpoint_requested.load(Ordering::Relaxed)
     }
 
     /// Adds `log_bytes` to the log applied since the last checkpoint, and requests a checkpoint if one is due.

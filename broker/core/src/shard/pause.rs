@@ -24,7 +24,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// The pause of this node's proposals.
 #[derive(Default)]
 pub(super) struct ProposalPause {
-    /// Locked for writing during a pause. Its queue keeps the waiting proposals in order.
+    /// Locked for writing during a pause. Waiting proposals go on in their order. One that arrives at the very end can
+    /// overtake them, as at a change of leader, and the producers' numbers then restore the order.
     lock: Arc<RwLock<()>>,
     /// The node that has asked for the newest pause, and the sender that ends it.
     newest: Mutex<Option<(NodeId, oneshot::Sender<()>)>>,

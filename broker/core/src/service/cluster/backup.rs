@@ -41,8 +41,6 @@ const READ_BARRIER_ATTEMPTS_MAX: u32 = 5;
 /// Maximum time that a backup waits for the bytes of deleted messages to be removed from the segment files. The backup
 /// then proceeds, because a backup with some deleted messages is better than none.
 const WIPE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The feature level from which nodes can pause their proposals for a backup.
-const PAUSE_LEVEL: u32 = 15;
 /// Maximum number of pauses that a backup tries. An election, a compaction or another backup can spoil one.
 const PAUSE_ATTEMPTS_MAX: u32 = 5;
 /// Delay before a backup retries a read barrier or a pause, or checks again whether a wipe is done.
@@ -197,11 +195,11 @@ impl<E: Env> Service<E> {
         let failed = |error: StoreError| backup_interrupted_failure(&format!("take the snapshots: {error}"));
         let catch_up = || try_join_all(self.shards().ids().map(|group| self.read_barrier(group)));
 
-        let attempts = if self.shards().feature_level() >= PAUSE_LEVEL { PAUSE_ATTEMPTS_MAX } else { 0 };
+        let attempts = if self.shards().feature_level() >= FEATURE_LEVEL { PAUSE_ATTEMPTS_MAX } else { 0 };
         for _ in 0..attempts {
             // The pause is short if this node knows the leaders, and lacks only the last entries.
             try_join_all(self.shards().ids().map(|group| self.read_barrier_with_retries(group))).await?;
-            let locked = LockedGroups::new(&groups).await.map_err(failed)?;
+            let Some(locked) = LockedGroups::new(&groups).await.map_err(failed)? else { continue };
             if self.shards().while_paused(async { catch_up().await.is_ok() && locked.freeze() }).await {
                 return locked.export(env, exported).await.map_err(failed);
             }
