@@ -18,7 +18,7 @@ use crate::transport::nodes::Target;
 use crate::transport::platform::SharedPlatform;
 use crate::{Client, Error};
 
-/// The maximum time to wait while a node writes the snapshot of a Raft group for a backup.
+/// The maximum time to wait for each group while a node writes the snapshots of a backup.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The maximum time to wait for the next chunk of a backup's file during a download.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,14 +64,16 @@ impl Client {
 #[compiled_once]
 impl Backup {
     async fn read_record(&mut self) -> Result<(), Error> {
+        let mut groups: u32 = 1;
         loop {
-            match self.next_part(SNAPSHOT_TIMEOUT).await? {
+            // The node sends no group before it has written all.
+            match self.next_part(SNAPSHOT_TIMEOUT.saturating_mul(groups)).await? {
                 Part::Source(source) => self.record.source = Some(source),
                 Part::Group(group) => self.record.groups.push(group),
                 Part::Chunk(_) => return Err(Error::outcome_unknown("the node sent data that was not requested")),
             }
-            let shards = self.record.source.as_ref().map_or(0, |source| source.shards as usize);
-            if self.record.groups.len() > shards {
+            groups = self.record.source.as_ref().map_or(0, |source| source.shards).saturating_add(1);
+            if self.record.groups.len() >= groups as usize {
                 return Ok(());
             }
         }
