@@ -170,7 +170,7 @@ impl<E: Env> Replica<E> {
                 Some((manifest, rows)) => (Marker::from(&manifest), Some(rows)),
                 None => (Marker::default(), None),
             };
-            tracing::warn!(
+            tracing::info!(
                 group = %owner.group, found = ?current.marker().index(), rebuilt = ?marker.index(),
                 "tables are rebuilt from the newest snapshot"
             );
