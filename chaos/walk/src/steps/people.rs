@@ -15,7 +15,7 @@ use unibus_sim_node::cluster::client_address;
 
 use super::consumers::all_rooms;
 use crate::coverage::api;
-use crate::route::{INVITATION_LIFETIME, Place, Protection, RECOVERY, Role, User};
+use crate::route::{INVITATION_LIFETIME, Keeping, Place, Protection, RECOVERY, Role, User};
 use crate::site::sleep;
 use crate::verdict::{Checked, ensure};
 use crate::witness::Wish;
@@ -241,6 +241,15 @@ impl World {
         for (_, other) in self.programs.iter().filter(|(other, _)| **other != user) {
             self.site.insist(async || other.bus.keys().verify(device, Some(&user.handle())).await).await?;
             self.site.witness.lock().note_compared(other.sender, user.name());
+        }
+
+        // The user joins each room again, and a work queue gives a new member its waiting jobs.
+        for room in self.model.rooms.values().filter(|room| room.members.contains_key(&user)) {
+            if room.keeping == Keeping::UntilDone && room.protection != Protection::ForwardSecret {
+                for sent in room.messages.values() {
+                    self.entitled.entry(sent.number).or_default().insert(user);
+                }
+            }
         }
         Ok(())
     }
