@@ -198,7 +198,8 @@ impl World {
             room.consumers.entry((member, Scope::Filter)).or_insert(consumer);
         }
 
-        let is_queue = room.protection == Protection::Encrypted && room.keeping == Keeping::UntilDone;
+        let is_queue =
+            matches!(room.protection, Protection::Encrypted | Protection::Guests) && room.keeping == Keeping::UntilDone;
         let shares = room.protection == Protection::SharedHistory || is_queue;
         for sent in room.messages.values_mut() {
             // A delayed message is part of the room's state, which every member reads.
