@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
+use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::v1::{NodeState, NodeStatus};
 use unibus_raft_store::env::Env;
 
@@ -101,7 +102,10 @@ impl<E: Env> Service<E> {
                 Some(_) => "the cluster's root has not begun the access log, by which clients verify users".into(),
                 None => "the cluster has no root, so clients refuse its encrypted and signed rooms".into(),
             },
-            remedy: "run `unibusctl trust init`".into(),
+            remedy: match self.shards().feature_level() < FEATURE_LEVEL {
+                true => "once all nodes and `unibusctl` are upgraded, run `unibusctl trust init`".into(),
+                false => "run `unibusctl trust init`".into(),
+            },
         })
     }
 }
