@@ -56,6 +56,40 @@ async fn settle(user: &User, room: &Room, first_sequence: u64, count: u32, outco
 }
 
 #[test]
+fn a_node_that_stops_ends_waiting_fetches_at_once() {
+    simulate(async {
+        let cluster = Cluster::start(3).await;
+        let alice = cluster.user("alice", 1).await;
+        let room = alice.create("jobs.stop").await;
+        put(&alice, &room, ConsumerSettings::default()).await;
+        alice.service.shards().barrier(shard_of(&room)).await.unwrap();
+        let wait_for_jobs = async |fetch_id| {
+            let room = Some(by_subject(&room.subject));
+            let request = FetchRequest {
+                room,
+                name: "work".into(),
+                count_max: 1,
+                wait_ms: 5_000,
+                fetch_id,
+                ..Default::default()
+            };
+            let fetched = alice.service.fetch(&alice.caller, request).await;
+            fetched.map(|fetched| fetched.deliveries.len()).map_err(|failure| failure.code)
+        };
+        let stop = async {
+            // By then the fetches have found nothing and wait.
+            SimRuntime::sleep(Duration::from_millis(100)).await;
+            alice.service.stop();
+        };
+
+        let ended = async { tokio::join!(wait_for_jobs(7), wait_for_jobs(0), stop) };
+        let (with_id, without_id, ()) = SimRuntime::timeout(Duration::from_millis(200), ended).await.ok().unwrap();
+
+        assert_eq!((with_id, without_id), (Err(ErrorCode::Draining), Ok(0)));
+    });
+}
+
+#[test]
 fn p11_a_node_that_is_cut_off_ends_subscriptions_and_waiting_fetches() {
     simulate(async {
         let cluster = Cluster::start(3).await;

@@ -261,6 +261,16 @@ impl<E: Env> Service<E> {
         drop(self.inner.stop_signal.acquire().await);
     }
 
+    /// Awaits `wait`, or fails as soon as the node stops. A stopping node applies no more entries, so a caller that waits
+    /// for one is better off at another node.
+    async fn while_running<T>(&self, wait: impl Future<Output = T>) -> Outcome<T> {
+        tokio::select! {
+            biased;
+            () = self.stopped() => Err(self.draining_failure()),
+            done = wait => Ok(done),
+        }
+    }
+
     /// Fails when the node is stopping.
     pub fn check_running(&self) -> Outcome<()> {
         if self.inner.stop_signal.is_closed() { Err(self.draining_failure()) } else { Ok(()) }

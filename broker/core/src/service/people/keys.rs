@@ -156,7 +156,7 @@ impl<E: Env> Service<E> {
                 return Ok(ReadMailboxResponse { mail, time_ms });
             }
             // The next entry in the shard may be a letter.
-            replica.wait_applied(applied + 1, left).await.ok();
+            self.while_running(replica.wait_applied(applied + 1, left)).await?.ok();
         }
     }
 

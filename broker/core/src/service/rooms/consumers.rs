@@ -568,7 +568,10 @@ impl<E: Env> Service<E> {
             if fetch_id != 0 {
                 self.shards().check_replicas_not_stale("fetch", |group| group == permit.shard)?;
             }
-            replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK_INTERVAL)).await.ok();
+            let next_entry = replica.wait_applied(applied + 1, pause.min(left).min(STALENESS_CHECK_INTERVAL));
+            if let Err(stopping) = self.while_running(next_entry).await {
+                return if fetch_id == 0 { Ok(false) } else { Err(stopping) };
+            }
         }
     }
 

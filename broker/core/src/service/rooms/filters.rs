@@ -121,7 +121,7 @@ impl<E: Env> Service<E> {
             let patience = pause.min(left).min(STALENESS_CHECK_INTERVAL);
             let waits =
                 replicas.iter().zip(applied).map(|(replica, at)| Box::pin(replica.wait_applied(at + 1, patience)));
-            select_all(waits).await.0.ok();
+            self.while_running(select_all(waits)).await?.0.ok();
         }
     }
 
