@@ -380,7 +380,7 @@ fn an_export_keeps_encrypted_bodies_to_itself(dev: &Dev) {
     dev.ok("unibusctl schedule put jobs lines '' --every 9d --header customer:ann");
     assert_eq!(dev.ok("unibusctl export | tee bare.toml | grep -c '\"ann\"' || true"), "0\n");
     assert_eq!(dev.ok("unibusctl apply bare.toml"), "");
-    dev.ok("sed 's/9d/8d/' bare.toml | unibusctl apply - && unibusctl export --with-bodies | grep '\"ann\"'");
+    dev.ok("sed 's/\"9d\"/\"8d\"/' bare.toml | unibusctl apply - && unibusctl export --with-bodies | grep '\"ann\"'");
     dev.ok("unibusctl schedule remove jobs lines");
 }
 
