@@ -137,30 +137,9 @@ pub async fn renewed(cx: &Context, identity: Identity, earlier: Vec<Trust>) -> R
     let bus = bus_trusting(trust.clone());
     // The earlier root must also leave the rooms that the service would refuse.
     let remover = bus_trusting(trust.clone().accepting_any_creator());
-    for room in Box::pin(root::remove_replaced_root(cx, &remover, earlier_root)).await?.rooms {
-        Box::pin(add_new_root(cx, &bus, &room)).await;
-    }
+    Box::pin(root::remove_replaced_root(cx, &remover, earlier_root, Some(&bus))).await?;
     bundle.trust = Some(trust.to_text());
     Ok(bundle)
-}
-
-/// Makes the new root the spare admin of `room`, as the service of `bus`. A failure is reported as undone work.
-async fn add_new_root(cx: &Context, bus: &Unibus, room: &Subject) {
-    let (error, steps_done) = match Box::pin(bus.add_spare_admin(room.as_str())).await {
-        Ok(added) => match added.and_then(|added| added.history.err()) {
-            Some(error) => (error, 1),
-            None => return,
-        },
-        Err(error) => (error, 0),
-    };
-    let commands: Vec<_> = root::spare_admin_commands(bus.client(), room).await.into_iter().skip(steps_done).collect();
-    cx.warn_of_undone(WarningCode::StepFailed.with(format!(
-        "{room}: the new root may lack its role or its keys: {}\nrepeating this command does not add them; once the \
-         cause is mended, {} or another admin of the room runs:\n  {}",
-        error.message,
-        bus.identity().handle,
-        commands.join("\n  ")
-    )));
 }
 
 /// Asks before the credentials in `file`, which trust the authority `ca`, are rewritten for a cluster that a restore has

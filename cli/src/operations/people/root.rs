@@ -1,5 +1,5 @@
-//! Warnings about the root of trust, the removal of a replaced root from rooms, and the files that store the
-//! root and the head of its access log beside an identity.
+//! Warnings about the root of trust, its replacement in rooms, and the files that store the root and the head of its
+//! access log beside an identity.
 
 use std::path::Path;
 
@@ -51,7 +51,15 @@ pub struct RootRemoval {
 }
 
 /// Removes the user of the `earlier` root of trust from the rooms that the user of `bus` administers.
-pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Root>) -> Result<RootRemoval> {
+///
+/// `adder`, if given, adds the current root to each room before the next one is changed. A repeat after a failure could
+/// not tell which rooms the earlier root has left.
+pub async fn remove_replaced_root(
+    cx: &Context,
+    bus: &Unibus,
+    earlier: Option<Root>,
+    adder: Option<&Unibus>,
+) -> Result<RootRemoval> {
     let mut removal = RootRemoval::default();
     let current = bus.client().find_root().await.during("look up the root")?;
     let is_replaced = |earlier: &Root| ![current, Some(Root::of(bus.identity()))].contains(&Some(*earlier));
@@ -64,6 +72,9 @@ pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Ro
             Ok(None) => {}
             Ok(Some(user)) => {
                 cx.hint(format!("removed {user} from {subject}"));
+                if let Some(adder) = adder {
+                    Box::pin(add_new_root(cx, adder, &subject)).await;
+                }
                 removal.rooms.push(subject);
             }
             Err(error) if error.is_transient() => {
@@ -87,6 +98,25 @@ pub async fn remove_replaced_root(cx: &Context, bus: &Unibus, earlier: Option<Ro
     Ok(removal)
 }
 
+/// Makes the new root the spare admin of `room`, as the service of `bus`. A failure is reported as undone work.
+async fn add_new_root(cx: &Context, bus: &Unibus, room: &Subject) {
+    let (error, steps_done) = match Box::pin(bus.add_spare_admin(room.as_str())).await {
+        Ok(added) => match added.and_then(|added| added.history.err()) {
+            Some(error) => (error, 1),
+            None => return,
+        },
+        Err(error) => (error, 0),
+    };
+    let commands: Vec<_> = spare_admin_commands(bus.client(), room).await.into_iter().skip(steps_done).collect();
+    cx.warn_of_undone(WarningCode::StepFailed.with(format!(
+        "{room}: the new root may lack its role or its keys: {}\nrepeating this command does not add them; once the \
+         cause is mended, {} or another admin of the room runs:\n  {}",
+        error.message,
+        bus.identity().handle,
+        commands.join("\n  ")
+    )));
+}
+
 /// Returns the name of the user with the key `root`, or a placeholder if the caller cannot look it up.
 async fn name_of_root(client: &Client, root: Root) -> String {
     let users = client.list_users().await.unwrap_or_default();
@@ -96,7 +126,7 @@ async fn name_of_root(client: &Client, root: Root) -> String {
 
 /// Returns the two commands that make the current root a room's spare admin: the first gives it the role, and the second
 /// the keys. Returns none if the root is no spare admin.
-pub async fn spare_admin_commands(client: &Client, subject: &Subject) -> Vec<String> {
+async fn spare_admin_commands(client: &Client, subject: &Subject) -> Vec<String> {
     let user = match Box::pin(client.spare_admin()).await {
         Ok(Some(user)) => user.to_string(),
         Ok(None) => return Vec::new(),

@@ -76,7 +76,7 @@ pub async fn init(args: &TrustInitArgs, global: &Global, out: Output) -> Result<
     };
     let bus = super::bus_trusting_root(cx, root)?;
     let certificate = bus.client().root_certificate().await.during(STEP)?;
-    let removal = remove_replaced_root(cx, &super::bus_for_removal(cx, root)?, own_root).await?;
+    let removal = remove_replaced_root(cx, &super::bus_for_removal(cx, root)?, own_root, None).await?;
     match super::identity_file(cx) {
         Some(_) if client.identity().root() == Some(root) => {}
         Some(identity) => save_beside(&identity, Some(root)).map_err(Failure::partly)?,

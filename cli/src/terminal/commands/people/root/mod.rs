@@ -61,7 +61,7 @@ pub async fn save_or_print_root(args: &TrustRootArgs, global: &Global, out: Outp
         ));
     }
     let certificate = bus.client().root_certificate().await.during(STEP)?;
-    let removal = remove_replaced_root(cx, &bus_for_removal(cx, root)?, earlier).await?;
+    let removal = remove_replaced_root(cx, &bus_for_removal(cx, root)?, earlier, None).await?;
     if let Some(file) = file.filter(|_| is_new) {
         save_beside(&file, Some(root))?;
     }
