@@ -539,6 +539,24 @@ fn an_extract_keeps_a_member_who_was_removed_and_added_again() {
 }
 
 #[test]
+fn an_extract_keeps_a_removed_consumer_away_until_the_next_put() {
+    let dev = Dev::single();
+    let consumers = || dev.ok("unibusctl consumer list shop.orders | cut -f1");
+    let extract = "unibusctl backup extract saved shop.orders --as shop.orders";
+    dev.ok("unibusctl room create shop.orders && unibusctl pub shop.orders first");
+    dev.ok("unibusctl consumer put 'shop.>' billing && unibusctl consumer put 'shop.>' mailer");
+    dev.ok("unibusctl consumer remove shop.orders mailer --yes && unibusctl backup create saved");
+    dev.ok("unibusctl room remove shop.orders --yes");
+
+    dev.ok(extract);
+
+    assert_eq!(consumers(), "billing\n");
+    dev.ok("unibusctl consumer put 'shop.>' mailer");
+    dev.ok(extract);
+    assert_eq!(consumers(), "billing\nmailer\n");
+}
+
+#[test]
 fn a_rotation_does_not_discard_the_only_pin_of_a_removal_in_silence() {
     let dev = with_lost_removal(false);
 

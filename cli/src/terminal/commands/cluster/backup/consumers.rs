@@ -50,6 +50,24 @@ pub fn qualified_name(consumer: &SavedConsumer) -> String {
     format!("{}/{}", consumer.user, consumer.name)
 }
 
+/// Keeps filters from giving the new room `copy` the consumers that were removed from the original. Call it before the
+/// room has messages, and before [`create_paused`], because it also deletes other users' new consumers of those names.
+/// Safe to repeat.
+pub async fn repeat_removals(client: &Client, saved: &SavedRoom, copy: RoomId) -> Result<()> {
+    for (user, name) in &saved.removed_consumers {
+        let step = format!("keep the removed consumer {user}/{name} out of the copy");
+        // The nodes record only the removal of an existing consumer, and a user who joins later has none yet.
+        let placeholder = SavedConsumer { user: user.to_string(), name: name.to_string(), ..SavedConsumer::default() };
+        match client.hold_consumer(copy, &placeholder, true).await {
+            // A missing user cannot read the copy, and so gets no consumer.
+            Err(error) if error.code == ErrorCode::UserNotFound => continue,
+            answer => answer.during(&step)?,
+        };
+        client.with_consumers_of(user.clone()).remove_consumer(copy, name).await.during(step)?;
+    }
+    Ok(())
+}
+
 /// Creates the backup's consumers, paused, in the new room `copy`. Returns those whose positions must still be
 /// restored. If a worker has already created one of them there, it is replaced only if `is_empty` says that the room
 /// has no messages.

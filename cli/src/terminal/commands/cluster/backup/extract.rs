@@ -1,9 +1,9 @@
 //! The command `backup extract`, which copies one room of a backup into a new room of a running cluster.
 //!
 //! The nodes record how far the copy has come, and keep other publishers waiting until it is complete, so a repeated
-//! command continues it. Programs may be waiting for the room, so the order matters: the naming key, the paused consumers
-//! and the keys, then the messages with the changes of members between them, the message ids, the consumers' positions, the
-//! limits, and last the schedules.
+//! command continues it. Programs may be waiting for the room, so the order matters: the naming key, the removed and the
+//! paused consumers and the keys, then the messages with the changes of members between them, the message ids, the
+//! consumers' positions, the limits, and last the schedules.
 
 use std::time::Duration;
 
@@ -309,9 +309,14 @@ impl<'a> Plan<'a> {
             Box::pin(members::vouch_for_copy(client, new, id, out)).await?;
         }
         let keeps_ids = self.copy_naming_key(id, omissions).await?;
+        let is_empty = copy.copied_to == 0;
+        // A run that has copied messages has done the removals, and a `consumer put` since then must last.
+        if is_empty {
+            Box::pin(consumers::repeat_removals(client, &self.saved, id)).await?;
+        }
         let held = match self.args.messages_only {
             true => Vec::new(),
-            false => consumers::create_paused(client, &self.saved, id, copy.copied_to == 0, omissions).await?,
+            false => consumers::create_paused(client, &self.saved, id, is_empty, omissions).await?,
         };
         let keys = state::copy_missing_entries(client, new, &self.entries, StateKind::Key).await?;
 

@@ -17,7 +17,7 @@ use unibus_machine::{Machine, MemoryRows, RememberedId, effective_role, id_windo
 use unibus_proto::delivery::{StoredDelivery, expires_ms};
 use unibus_proto::feature::FEATURE_LEVEL;
 use unibus_proto::file_hash::FileSum;
-use unibus_proto::id::{DeviceId, GroupId, InvalidId, ProducerId, RoomId};
+use unibus_proto::id::{ConsumerName, DeviceId, GroupId, Handle, InvalidId, ProducerId, RoomId};
 use unibus_proto::limits::PRODUCER_LIFETIME;
 use unibus_proto::peer::{SnapshotManifest, SnapshotSegment};
 use unibus_proto::position::Sequence;
@@ -55,6 +55,8 @@ pub struct SavedRoom {
     pub state: Vec<StateEntry>,
     /// The room's consumers, whichever user owns them.
     pub consumers: Vec<SavedConsumer>,
+    /// The users and names of the consumers that were removed from the room although their filters select it.
+    pub removed_consumers: Vec<(Handle, ConsumerName)>,
     /// The events of the room's roster with their sequences, oldest first. They are not verified.
     pub roster: Vec<(u64, RosterEvent)>,
     /// The same events as they were signed.
@@ -154,6 +156,7 @@ impl SavedRoom {
             members: shard.read_members(id)?,
             state: shard.read_state_entries(id)?,
             consumers: shard.read_consumers(id)?,
+            removed_consumers: shard.read_removed_consumers(id)?,
             ids: shard.read_ids(id, &row, now_ms)?,
             named_producers: shard.count_named_producers(id, now_ms)?,
             keyrings: shard.read_keyrings(id, row.floor)?,
@@ -438,6 +441,20 @@ impl<'a> Snapshot<'a> {
     fn read_consumers(&self, room: RoomId) -> Result<Vec<SavedConsumer>> {
         let machine = self.load_room_rows(&[ordinal::CONSUMER, ordinal::SET_ASIDE, ordinal::OVERFLOW], room)?;
         machine.saved_consumers(room).map_err(|why| Failure::local(why).remedy("use another backup"))
+    }
+
+    /// Reads the users and names of the consumers that their filters must not create in `room`.
+    fn read_removed_consumers(&self, room: RoomId) -> Result<Vec<(Handle, ConsumerName)>> {
+        let invalid = |error: InvalidId| Failure::local(format!("read the removed consumers: {error}"));
+        let mut removed = Vec::new();
+        for (key, _) in self.read_room_rows(ordinal::LEFT_OUT, room)? {
+            if let Some(Key::LeftOut(_, user, name)) = Key::parse(&key) {
+                let user = user.parse::<Handle>().map_err(invalid)?;
+                let name = name.parse::<ConsumerName>().map_err(invalid)?;
+                removed.push((user, name));
+            }
+        }
+        Ok(removed)
     }
 
     /// Returns the sequences of the room's messages that were erased, but whose bytes were not yet removed from the
