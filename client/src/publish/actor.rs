@@ -47,7 +47,7 @@ pub(super) struct Producer {
     pub has_caller_chosen_id: bool,
     /// How long the nodes remember the producer after its last message; `None` means a day.
     pub remembered_for: Option<Duration>,
-    /// The producer sequence number that this publisher gives to its first message.
+    /// The producer sequence number that this publisher gives to its first message under `id`.
     pub first_number: u64,
     /// The point from which a later publisher can resume this one's work. The background task updates it, and the
     /// `Publisher` reads it.
@@ -214,6 +214,7 @@ impl PublishTask {
         let answered = self.window.answered_count();
         self.window.renumber_for_new_producer();
         self.producer.id = ProducerId(random(&self.core.platform));
+        self.producer.first_number = 1;
         self.opened_ms = None;
         self.update_resume_point(|point| {
             point.before += answered;
@@ -231,7 +232,10 @@ impl PublishTask {
         if self.opened_ms.replace(ms).is_none() {
             self.first_sent_at = self.core.platform.now_with_suspensions();
         }
-        self.update_resume_point(|point| point.opened_ms = ms);
+        // A later run searches the room back to the point's time, so that must precede the producer's first message.
+        if self.producer.first_number == 1 {
+            self.update_resume_point(|point| point.opened_ms = ms);
+        }
         ms
     }
 

@@ -187,9 +187,11 @@ impl PublisherBuilder {
             if self.continues_run {
                 point = self.resume_from.unwrap_or(point);
                 first_number = core.first_number(&room, &point).await?;
+                if first_number > 1 && self.resume_from.is_none() {
+                    point.opened_ms = 0;
+                }
                 if first_number > 1 && room.policy.is_some_and(|policy| policy.encrypt) {
-                    let opened_ms = self.resume_from.map(|point| point.opened_ms);
-                    let since_ms = opened_ms.unwrap_or(0).saturating_sub(CLOCK_AHEAD_MAX.as_millis() as u64);
+                    let since_ms = point.opened_ms.saturating_sub(CLOCK_AHEAD_MAX.as_millis() as u64);
                     refused = self.client.count_refused(&room, producer_id, first_number, since_ms).await?;
                 }
             }

@@ -26,7 +26,9 @@ const SOCKET_WRITE_TIME: Duration = Duration::from_millis(3);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResumePoint {
     pub(super) producer: ProducerId,
-    /// The time at which the producer was opened, by the nodes' clocks, in milliseconds since the Unix epoch.
+    /// The time at which the producer was opened, by the nodes' clocks, in milliseconds since the Unix epoch. It is 0
+    /// for a named producer that an earlier run has opened. A resumed run then searches the whole room for its messages,
+    /// and fails if the nodes have forgotten the producer.
     pub(super) opened_ms: u64,
     /// Number of messages that were answered under the producer ids that the publisher used before its current one.
     pub(super) before: u64,
@@ -45,15 +47,6 @@ impl ResumePoint {
     #[doc(hidden)]
     pub fn opened_ms(&self) -> u64 {
         self.opened_ms
-    }
-
-    /// Returns the point for a named producer that an earlier run has opened, at a time that this run does not know. A
-    /// resumed run then searches the whole room for its messages, and fails if the nodes have forgotten the producer.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn of_earlier_run(self) -> Self {
-        // A publisher that has replaced its producer has opened the new one itself.
-        if self.before == 0 { Self { opened_ms: 0, ..self } } else { self }
     }
 
     /// Returns the number of messages that the publisher has published under all its producer ids, given `next`, the

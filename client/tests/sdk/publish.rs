@@ -520,9 +520,11 @@ async fn a_run_that_lost_its_answers_is_resumed_after_what_is_stored() {
     let point: ResumePoint = publisher.resume_point().to_string().parse().unwrap();
     (1..=3).for_each(|node| cluster.lock().node(node).publish_faults.clear());
 
+    tokio::time::sleep(Duration::from_secs(20 * 60)).await;
     let resumed = client.publisher(ROOM).resume(point).open().await.unwrap();
     assert_eq!(resumed.published_before(), 4);
     publish_all(&resumed, &numbered(6)[4..]).await;
+    assert_eq!(resumed.resume_point(), point, "a third run must find the messages of the first");
     assert_eq!(cluster.bodies(), numbered(6));
     client.release(&resumed).await.unwrap();
 

@@ -391,19 +391,8 @@ impl PublishRun {
 
     /// Waits for the results of all sent messages, or for Ctrl-C, and returns the run's report.
     pub async fn finish(self, ended: InputEnd) -> Report {
-        let Self {
-            publisher,
-            receipts,
-            collector,
-            tally,
-            started,
-            input,
-            earlier,
-            first_line,
-            client,
-            first_producer,
-            ..
-        } = self;
+        let Self { publisher, receipts, collector, tally, started, input, first_line, client, first_producer, .. } =
+            self;
         drop(receipts);
         let history = publisher.room().history;
         let answered = async {
@@ -423,10 +412,9 @@ impl PublishRun {
         };
         let tally = tally.lock().clone();
         let point = publisher.resume_point();
-        let is_continued = input.producer.is_some() && earlier.count() > 0;
         let resume = match input.id {
             Some(_) => tally.resume_ids(&input, first_line, point.opened_ms(), history),
-            None => Some(Resume::Producer(if is_continued { point.of_earlier_run() } else { point })),
+            None => Some(Resume::Producer(point)),
         };
         let is_ephemeral = publisher.room().policy.is_some_and(|policy| !policy.persist);
         let report =
