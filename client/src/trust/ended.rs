@@ -72,12 +72,12 @@ impl Verifier {
         self.exchange_loaded_ends(self.load_ends().await?).await
     }
 
-    /// Saves the ends that this device has signed or learnt. Fails unless they [last](Self::check_removals_last).
+    /// Saves the ends that this device has signed or learnt. Fails unless they [last](Self::check_changes_last).
     pub(crate) async fn save_ends(&self) -> Result<(), Error> {
         let saved = async {
             self.load_ends().await?;
             self.change(|records| save_known_access(records, &self.client)).await?;
-            self.check_removals_last().await
+            self.check_changes_last().await
         };
         saved.await.map_err(|error| unsaved_removal_error(error, "repeat the change"))
     }

@@ -159,7 +159,7 @@ impl Pins for VerifierPins {
                 Ok(())
             });
             changed.await?;
-            self.verifier.check_removals_last().await
+            self.verifier.check_changes_last().await
         };
         Box::pin(async move { saved.await.map_err(|error| unsaved_removal_error(error, "repeat the change")) })
     }
@@ -172,7 +172,7 @@ impl VerifierPins {
             async move {
                 record(entry).await?;
                 let next = format!("run `unibusctl room member list {}`", chain.subject);
-                self.verifier.check_removals_last().await.map_err(|error| unsaved_removal_error(error, &next))
+                self.verifier.check_changes_last().await.map_err(|error| unsaved_removal_error(error, &next))
             }
             .boxed()
         })

@@ -122,9 +122,9 @@ impl Verifier {
         Ok(self.store().await?.unwritable()?.is_none())
     }
 
-    /// Fails if a person's key store has fallen back to memory. The device would forget a removal that it has just signed,
-    /// and encrypt for that reader again after a restore. A store that was put in memory on purpose promises nothing.
-    pub(crate) async fn check_removals_last(&self) -> Result<(), Error> {
+    /// Fails if a person's key store has fallen back to memory. The device would forget what the person has just decided,
+    /// and could encrypt for a removed reader again after a restore. A store that was put in memory on purpose promises nothing.
+    pub(crate) async fn check_changes_last(&self) -> Result<(), Error> {
         if !(self.is_person() && self.shared.keys.has_directory()) {
             return Ok(());
         }

@@ -161,11 +161,8 @@ impl HighestBases {
                 return Ok(());
             }
             known.saved_at = Some(now);
-            (known.generation, std::mem::take(&mut known.unsaved))
+            (known.generation, known.unsaved.clone())
         };
-        if !verifier.is_lasting().await? {
-            return Ok(());
-        }
         let save = |records: &mut Records<'_>| {
             let saved_generation = self.saved_generation(records)?;
             if saved_generation > generation {
@@ -173,20 +170,26 @@ impl HighestBases {
                 self.advance_generation(saved_generation);
                 return Ok(());
             }
-            for (key, basis) in unsaved {
+            for (key, basis) in &unsaved {
                 let place = format!("{}{key}", self.record_prefix);
-                if records.get::<ValueRank>(&place)?.is_none_or(|saved| saved < basis) {
-                    records.put(&place, &basis);
+                if records.get::<ValueRank>(&place)?.is_none_or(|saved| saved < *basis) {
+                    records.put(&place, basis);
                 }
             }
             Ok(())
         };
-        verifier.change(save).await
+        if verifier.is_lasting().await? {
+            verifier.change(save).await?;
+        }
+        // A save that fails or is cancelled leaves them to the next one.
+        self.in_memory.lock().unsaved.retain(|key, basis| unsaved.get(key) != Some(&*basis));
+        Ok(())
     }
 
     /// Resets the room's rollback protection: forgets the highest revision of every key, and counts the reset as a new
     /// generation.
     pub async fn forget(&self, verifier: &Verifier) -> Result<(), Error> {
+        verifier.check_changes_last().await?;
         let forget = |records: &mut Records<'_>| {
             records.names(&self.record_prefix)?.iter().for_each(|place| records.remove(place));
             let generation = self.saved_generation(records)?.max(self.generation()) + 1;
