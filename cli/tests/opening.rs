@@ -5,6 +5,8 @@ use std::io::Write;
 use std::process::{Child, Stdio};
 use std::time::{Duration, SystemTime};
 
+use unibus_client::{Environment, Unibus};
+
 use crate::dev::{Dev, Home, NodeProcess, until};
 
 const INSTALL: &str = "unibus-node install cluster.toml --bundle nodes.bundle";
@@ -293,6 +295,41 @@ fn a_device_that_returns_after_the_opening_repeats_its_own_removal() {
     bob.ok("unibusctl pub own secret");
 
     assert_eq!(bob.ok("unibusctl room member list own | cut -f1"), "bob\nrecovery\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lazy_program_repeats_its_lost_removal_without_using_a_room() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl service new bot && unibusctl service new gone && unibusctl room create own");
+    site.home.ok("unibusctl room member add own bot --role admin && unibusctl room member add own gone");
+    site.home.ok("unibusctl backup create saved");
+    let variables = [("UNIBUS_CREDENTIALS_FILE", "bot.credentials"), ("UNIBUS_KEY_STORE", "keys")];
+    let environment = Environment::of(variables.map(|(name, file)| (name, site.home.path().join(file))));
+    let credentials = environment.load_variables().unwrap();
+    Unibus::from_credentials(&credentials).await.unwrap().remove_member("own", "gone").await.unwrap();
+    site.restore_and_open();
+    let rooms_of_gone = || site.home.ok("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list | cut -f1");
+    assert_eq!(rooms_of_gone(), "own\n");
+
+    let _bus = Unibus::lazy(&credentials);
+
+    until("the removal is repeated", || rooms_of_gone().is_empty());
+}
+
+#[test]
+fn an_addition_that_the_operator_cannot_repeat_is_left_with_its_step() {
+    let mut site = Site::install();
+    let bob = site.add_person("bob");
+    site.home.ok("unibusctl service new late && unibusctl user role bob admin");
+    bob.ok("unibusctl room create own --private");
+    site.home.ok("unibusctl backup create saved");
+    bob.ok("unibusctl room member add own ann --role admin");
+    site.home.ok("unibusctl room member add own late");
+    site.restore("--ca lost/ca");
+
+    let said = site.home.fails(&format!("{INSTALL} --yes"), &[PARTLY]);
+
+    assert!(said.contains("run: unibusctl room member add own late --role member"), "{said}");
 }
 
 #[test]

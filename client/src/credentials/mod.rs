@@ -208,6 +208,15 @@ impl Credentials {
         }
     }
 
+    /// Like [`bus`](Self::bus), but signs in as a background task.
+    #[doc(hidden)]
+    pub fn sign_in_lazily(&self, client: Client) -> Unibus {
+        let bus = self.bus(client);
+        bus.start_monitor();
+        bus.keys.verifier().spawn_repeat_after_sign_in();
+        bus
+    }
+
     /// Like [`bus`](Self::bus), but signs in first, so that wrong credentials fail here with their remedy.
     ///
     /// Cancel safe.
@@ -312,9 +321,7 @@ impl Unibus {
     /// # }
     /// ```
     pub fn lazy(credentials: &Credentials) -> Self {
-        let bus = credentials.bus(credentials.client(|config| config));
-        bus.start_monitor();
-        bus
+        credentials.sign_in_lazily(credentials.client(|config| config))
     }
 
     /// Signs in with credentials, and uses their key store and trust.

@@ -1,6 +1,6 @@
 //! The plan of an opening: what a person is shown, and the steps that follow a yes.
 
-use unibus_proto::id::Handle;
+use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::v1::{self, ClosedStatus};
 
 /// The steps of an opening, and their result.
@@ -34,6 +34,8 @@ pub struct Plan {
     pub(super) bars: Vec<v1::Bar>,
     /// The roster events from other machines that count.
     pub(super) foreign_events: v1::Journal,
+    /// Those steps of `by_hand` that give something in a room.
+    pub(super) gains: Vec<(RoomId, Left)>,
 }
 
 impl Plan {

@@ -9,7 +9,7 @@ use unibus_proto::subject::Subject;
 use unibus_proto::v1::journal_gift::Gift;
 use unibus_proto::v1::{self, DeviceBundle, JournalGift, RoomRole, StateKind, UserStatus};
 
-use super::plan::Left;
+use super::plan::{Left, Plan};
 use super::rooms::{RoomChanges, add_command, readmit_command};
 use crate::bus::{invalid_error, parse_subject};
 use crate::journal::replay::{LostMember, RestoredRoom};
@@ -26,6 +26,15 @@ pub struct Repeated {
     pub notes: Vec<String>,
     /// The changes that a person must repeat.
     pub left: Vec<Left>,
+    /// The rooms in which nothing was repeated, because they are lost or have none of the buses' users as a member.
+    skipped_rooms: BTreeSet<RoomId>,
+}
+
+impl Repeated {
+    /// Returns the additions and hand-overs that `plan` has announced for rooms that none of the buses could read.
+    pub fn skipped<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = &'a Left> {
+        plan.gains.iter().filter(|(room, _)| self.skipped_rooms.contains(room)).map(|(_, step)| step)
+    }
 }
 
 /// Repeats the removals, additions, readmissions and hand-overs that this machine had signed and the cluster's last restore
@@ -118,6 +127,7 @@ impl<'a> Repeater<'a> {
                 let subject = &it.kept.subject;
                 format!("a room {subject} was created after the backup, or has none of these users as a member")
             }));
+            self.repeated.skipped_rooms.insert(id);
             return Ok(());
         };
         let room = Room { id, subject: parse_subject(&restored.subject)?, restored };

@@ -121,7 +121,9 @@ pub(super) async fn plan_bars(
                     Some(member) if member.standing.1 != *key => readmit_command(user),
                     Some(_) => role_command,
                 };
-                member_steps.push(Left { what: format!("\"{text}\" is not repeated"), command });
+                let step = Left { what: format!("\"{text}\" is not repeated"), command };
+                plan.gains.push((room, step.clone()));
+                member_steps.push(step);
                 plan.changes.push(Change::gain(text, giver));
             }
         }
@@ -129,7 +131,9 @@ pub(super) async fn plan_bars(
             if let Some(Gift::HandOver(hand_over)) = &gift.gift {
                 let text = format!("hand {subject} over from {} to {}", hand_over.from, gift.user);
                 let command = format!("unibusctl user hand-over {} --to {}", hand_over.from, gift.user);
-                plan.by_hand.push(Left { what: format!("\"{text}\" is not repeated"), command });
+                let step = Left { what: format!("\"{text}\" is not repeated"), command };
+                plan.gains.push((room, step.clone()));
+                plan.by_hand.push(step);
                 plan.changes.push(Change::gain(text, &gift.actor));
             }
         }

@@ -55,6 +55,19 @@ impl Verifier {
         self.client.core.platform.spawn(Box::pin(Self::keep_repeating_own_losses(self.clone())));
     }
 
+    /// Like [`spawn_repeat_of_own_losses`](Self::spawn_repeat_of_own_losses), for a client that has yet to learn from its
+    /// first sign-in whether the cluster was restored.
+    pub(crate) fn spawn_repeat_after_sign_in(&self) {
+        let mut verifier = self.clone();
+        self.client.core.platform.spawn(Box::pin(async move {
+            while !verifier.client.core.nodes().has_topology() {
+                let Some(alive) = verifier.sleep_unless_dropped(REPEAT_PAUSE_MIN).await else { return };
+                verifier = alive;
+            }
+            verifier.spawn_repeat_of_own_losses();
+        }));
+    }
+
     async fn keep_repeating_own_losses(mut verifier: Self) {
         let mut pause = REPEAT_PAUSE_MIN;
         loop {
@@ -64,15 +77,19 @@ impl Verifier {
                 return;
             }
 
-            // The task must not keep a dropped bus alive.
-            let client = verifier.client.clone();
-            let weak = Arc::downgrade(&verifier.shared);
-            drop(verifier);
-            client.core.platform.sleep(pause).await;
-            let Some(shared) = weak.upgrade() else { return };
-            verifier = Self { client, shared };
+            let Some(alive) = verifier.sleep_unless_dropped(pause).await else { return };
+            verifier = alive;
             pause = REPEAT_PAUSE_MAX.min(pause * 2);
         }
+    }
+
+    /// Sleeps without keeping a dropped bus alive. Returns `None` if the program has dropped all clones by then.
+    async fn sleep_unless_dropped(self, pause: Duration) -> Option<Self> {
+        let Self { client, shared } = self;
+        let weak = Arc::downgrade(&shared);
+        drop(shared);
+        client.core.platform.sleep(pause).await;
+        Some(Self { client, shared: weak.upgrade()? })
     }
 
     /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost sequence. `history` is the

@@ -72,7 +72,7 @@ pub async fn connect(shared: &Shared, fields: Connect) -> Result<Value, Error> {
     let (sender, warnings) = mpsc::channel(QUEUED_WARNINGS_MAX);
     internal::on_warning(&client, move |warning| drop(sender.try_send(warning)));
     let is_lazy = lazy.unwrap_or(false);
-    let bus = if is_lazy { credentials.bus(client) } else { credentials.sign_in(client).await? };
+    let bus = if is_lazy { credentials.sign_in_lazily(client) } else { credentials.sign_in(client).await? };
 
     shared
         .bus

@@ -215,7 +215,10 @@ fn describe_plan(plan: &Plan) -> String {
 
 fn print_result(plan: Option<&Plan>, repeated: Option<&Repeated>, out: Output) -> Result<()> {
     let done = repeated.map_or(&[][..], |repeated| &repeated.done);
-    let left: Vec<&Left> = plan.iter().flat_map(|it| &it.left).chain(repeated.iter().flat_map(|it| &it.left)).collect();
+    let mut left: Vec<&Left> = plan.iter().flat_map(|it| &it.left).collect();
+    if let Some(repeated) = repeated {
+        left.extend(plan.iter().flat_map(|plan| repeated.skipped(plan)).chain(&repeated.left));
+    }
     let to_json = || {
         let change = |it: &Change| json!({ "change": it.text, "signer": it.signer, "is_loss": it.is_loss });
         let changes: Vec<Value> = plan.iter().flat_map(|plan| &plan.changes).map(change).collect();
