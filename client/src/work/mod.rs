@@ -56,7 +56,7 @@ fn parse_consumer_name(text: &str) -> Result<ConsumerName, Error> {
 
 #[compiled_once]
 impl Unibus {
-    /// Creates a consumer that begins at `start`, or else with the next message. If the consumer exists, the call
+    /// Creates a consumer that begins at `start`, or else at the earliest message. If the consumer exists, the call
     /// changes the settings that are not 0 and, if `moves` is set, the position. Returns the consumer, and whether it
     /// was created.
     ///
