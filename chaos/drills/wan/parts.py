@@ -5,6 +5,7 @@ import json
 import os
 import statistics
 import time
+from base64 import b64encode
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -171,7 +172,8 @@ def catch_up(cluster: Cluster, settings: Settings) -> Iterator[Figure]:
     cluster.nodes[absent].finish()
     try:
         publisher = cluster.start("alice", f"unibusctl pub {room.subject} --lines")
-        publisher.feed(b"".join(os.urandom(999).replace(b"\n", b" ") + b"\n" for _ in range(size // 1000)))
+        # `pub --lines` takes only text. Random base64 has no repeats that the nodes' LZ4 could shorten.
+        publisher.feed(b"".join(b64encode(os.urandom(750))[:999] + b"\n" for _ in range(size // 1000)))
         publisher.finish()
         last = max(cluster.applied(node, room) for node in (leader, near))
     finally:
