@@ -438,6 +438,8 @@ def compose_keeps_released_data(network: Network, built: Image) -> None:
     say("the released compose.yaml works with the current image")
     project.image = built
     project.play("docker compose down\ndocker compose up --wait")
+    # The last release has no access log. Beginning it needs the new feature level, as `room list` does.
+    project.play("until unibusctl room list; do sleep 1; done\nunibusctl trust init --yes")
 
     project.use_current_files()
     project.play(section("Keep data that is in the plan"))
