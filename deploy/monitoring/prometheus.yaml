@@ -5,8 +5,8 @@ global:
 
 rule_files: [alerts.yaml]
 
-# Alertmanager may hand alerts to a room (docs/guides/webhooks.md). While UnibusNoLeader fires, the bus carries none: send that one
-# another way as well.
+# Alertmanager may hand alerts to a room (docs/guides/webhooks.md). While UnibusNoLeader or UnibusDiskFull fires, the bus
+# carries none: send those two another way as well.
 alerting:
   alertmanagers:
     - static_configs: [{ targets: ["127.0.0.1:9093"] }]
