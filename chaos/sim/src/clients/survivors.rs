@@ -65,6 +65,10 @@ impl Member {
         Self::new(admin.as_user(identity), dir).await
     }
 
+    async fn say(&self) -> Result<(), Error> {
+        open_sealed(&self.sealer, &subject(SECRETS)).await?.send("a secret").await.map(drop)
+    }
+
     /// Reads the whole room, and returns whether its last message opens.
     async fn opens_last(&self) -> Result<bool, Error> {
         let options = SubscribeOptions { until_end: true, ..SubscribeOptions::default() };
@@ -118,7 +122,7 @@ impl Survivors {
         survivors.worker.ack(fetch(&survivors.worker, kept.len()).await?).await?;
         survivors.cut = kept[kept.len() - 1] + 1;
         if survivors.random.chance(500_000) {
-            survivors.say().await?;
+            survivors.admin.say().await?;
         }
         Ok(survivors)
     }
@@ -136,7 +140,7 @@ impl Survivors {
         self.read(&lost, &mut Survived::default()).await?;
         self.held = fetch(&self.worker, lost.len()).await?;
 
-        self.say().await?;
+        self.admin.say().await?;
         match self.admin.client.remove_member(subject(SECRETS), &self.removed.client.identity().handle).await {
             // The admin's device has repeated the removal after an earlier restore.
             Err(error) if error.code == ErrorCode::UserNotFound => {}
@@ -146,7 +150,7 @@ impl Survivors {
         let fill = |bytes: &mut [u8]| self.random.fill(bytes);
         let device = owner.identity().add_device(owner.cluster_id(), 1, fill, |_| ());
         owner.add_device(&device.expect("the first device has the user's key")).await?;
-        self.say().await?;
+        self.admin.say().await?;
         self.reader.opens_last().await.map(drop)
     }
 
@@ -164,14 +168,21 @@ impl Survivors {
         survived.unacked = client.consumers(subject(LOG)).await?.iter().map(|consumer| consumer.unacked).sum();
         other.ack(jobs).await?;
 
-        self.say().await?;
+        // The reader has seen the removal. It comes first, because the admin's device repeats the removal in the
+        // background, and the nodes then refuse the removed member whatever keys it has.
+        self.reader.say().await?;
+        survived.removed_reads = self.removed_opens_last().await?;
+        self.admin.say().await?;
         survived.member_reads = self.reader.opens_last().await?;
-        survived.removed_reads = match self.removed.opens_last().await {
-            // The admin's device withholds the keys at once, and repeats the removal in the background.
-            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => false,
-            opens => opens?,
-        };
+        survived.removed_reads |= self.removed_opens_last().await?;
         Ok(survived)
+    }
+
+    async fn removed_opens_last(&self) -> Result<bool, Error> {
+        match self.removed.opens_last().await {
+            Err(error) if matches!(error.code, ErrorCode::RoomNotFound | ErrorCode::Forbidden) => Ok(false),
+            opens => opens,
+        }
     }
 
     /// Publishes some messages to the log, and returns their sequences.
@@ -195,10 +206,6 @@ impl Survivors {
             }
         }
         Ok(())
-    }
-
-    async fn say(&self) -> Result<(), Error> {
-        open_sealed(&self.admin.sealer, &subject(SECRETS)).await?.send("a secret").await.map(drop)
     }
 }
 
