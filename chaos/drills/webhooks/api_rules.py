@@ -11,6 +11,9 @@ def filter_case(context: Any, case: Any) -> bool:
     # The coverage phase sends this value as a valid one, although the pattern of entity tags demands quotes.
     if any((case.headers or {}).get(name) == "0" for name in ["If-Match", "If-None-Match"]):
         return False
+    # A body may have any type but this one.
+    if str(case.media_type).startswith("multipart/"):
+        return False
     # This option needs a key.
     if str(query.get("keep_first")).lower() == "true" and "Idempotency-Key" not in (case.headers or {}):
         return False
