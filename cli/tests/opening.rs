@@ -316,6 +316,24 @@ async fn a_lazy_program_repeats_its_lost_removal_without_using_a_room() {
     until("the removal is repeated", || rooms_of_gone().is_empty());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_program_without_a_disk_that_has_missed_the_opening_repeats_its_removal_at_its_next_call() {
+    let mut site = Site::install();
+    site.home.ok("unibusctl service new bot && unibusctl service new gone && unibusctl room create own");
+    site.home.ok("unibusctl room member add own bot --role admin && unibusctl room member add own gone");
+    site.home.ok("unibusctl backup create saved");
+    let environment = Environment::of([("UNIBUS_CREDENTIALS_FILE", site.home.path().join("bot.credentials"))]);
+    let bus = Unibus::from_credentials(&environment.load_variables().unwrap()).await.unwrap();
+    bus.remove_member("own", "gone").await.unwrap();
+    site.restore_and_open();
+    let rooms_of_gone = || site.home.ok("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list | cut -f1");
+    assert_eq!(rooms_of_gone(), "own\n");
+
+    bus.client().who_am_i().await.unwrap();
+
+    until("the removal is repeated", || rooms_of_gone().is_empty());
+}
+
 #[test]
 fn an_addition_that_the_operator_cannot_repeat_is_left_with_its_step() {
     let mut site = Site::install();

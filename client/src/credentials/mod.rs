@@ -213,7 +213,7 @@ impl Credentials {
     pub fn sign_in_lazily(&self, client: Client) -> Unibus {
         let bus = self.bus(client);
         bus.start_monitor();
-        bus.keys.verifier().spawn_repeat_after_sign_in();
+        bus.keys.verifier().watch_for_restores();
         bus
     }
 
@@ -230,7 +230,7 @@ impl Credentials {
         }
         let bus = self.bus(client);
         bus.start_monitor();
-        bus.keys.verifier().spawn_repeat_of_own_losses();
+        bus.keys.verifier().watch_for_restores();
         Ok(bus)
     }
 

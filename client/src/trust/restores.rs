@@ -55,16 +55,18 @@ impl Verifier {
         self.client.core.platform.spawn(Box::pin(Self::keep_repeating_own_losses(self.clone())));
     }
 
-    /// Like [`spawn_repeat_of_own_losses`](Self::spawn_repeat_of_own_losses), for a client that has yet to learn from its
-    /// first sign-in whether the cluster was restored.
-    pub(crate) fn spawn_repeat_after_sign_in(&self) {
-        let mut verifier = self.clone();
+    /// Calls [`spawn_repeat_of_own_losses`](Self::spawn_repeat_of_own_losses) now, and whenever a sign-in tells of a
+    /// restore. That does not keep a dropped bus alive.
+    pub(crate) fn watch_for_restores(&self) {
+        let mut history = self.client.core.history.subscribe();
+        self.spawn_repeat_of_own_losses();
+
+        let weak = Arc::downgrade(&self.shared);
         self.client.core.platform.spawn(Box::pin(async move {
-            while !verifier.client.core.nodes().has_topology() {
-                let Some(alive) = verifier.sleep_unless_dropped(REPEAT_PAUSE_MIN).await else { return };
-                verifier = alive;
+            while history.changed().await.is_ok() {
+                let Some(verifier) = Self::upgrade(&weak) else { return };
+                verifier.spawn_repeat_of_own_losses();
             }
-            verifier.spawn_repeat_of_own_losses();
         }));
     }
 
@@ -85,11 +87,11 @@ impl Verifier {
 
     /// Sleeps without keeping a dropped bus alive. Returns `None` if the program has dropped all clones by then.
     async fn sleep_unless_dropped(self, pause: Duration) -> Option<Self> {
-        let Self { client, shared } = self;
-        let weak = Arc::downgrade(&shared);
-        drop(shared);
-        client.core.platform.sleep(pause).await;
-        Some(Self { client, shared: weak.upgrade()? })
+        let platform = self.client.core.platform.clone();
+        let weak = Arc::downgrade(&self.shared);
+        drop(self);
+        platform.sleep(pause).await;
+        Self::upgrade(&weak)
     }
 
     /// Warns that a restore of the cluster has lost a room's newest entries, with the first lost sequence. `history` is the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use serde::Serialize;
 use unibus_proto::id::{ClusterId, RoomId};
@@ -43,6 +43,8 @@ pub(crate) struct Verifier {
 
 /// What all readers and publishers of this program share.
 pub(super) struct SharedByClones {
+    /// The verifier's client, so that a background task needs only a weak reference to this value.
+    client: Client,
     keys: KeyStore,
     store: OnceLock<Store>,
     pub(super) trust: Trust,
@@ -71,6 +73,7 @@ impl Verifier {
             client.core.journal.lock().follow_key_store(keys.dir());
         }
         let shared = SharedByClones {
+            client: client.clone(),
             keys,
             store: OnceLock::new(),
             trust,
@@ -83,6 +86,11 @@ impl Verifier {
             is_repeating_losses: AtomicBool::new(false),
         };
         Self { client, shared: Arc::new(shared) }
+    }
+
+    /// Returns the verifier that `shared` belongs to, unless the program has dropped all its clones.
+    pub(super) fn upgrade(shared: &Weak<SharedByClones>) -> Option<Self> {
+        shared.upgrade().map(|shared| Self { client: shared.client.clone(), shared })
     }
 
     pub(crate) fn client(&self) -> &Client {
