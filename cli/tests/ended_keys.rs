@@ -171,6 +171,26 @@ fn a_new_root_takes_the_place_of_the_replaced_one_in_a_services_room() {
     let members = node.shell(&format!("{BILLING} room member list billing.cards")).out;
     let names: Vec<_> = members.lines().filter_map(|line| line.split_whitespace().next()).collect();
     assert_eq!(names, ["billing", "recovery-2"]);
+    // An interruption between the two changes thus leaves the earlier root, by which a repeat finds the room.
+    let entries = node.shell(&format!("{BILLING} sub billing.cards --from earliest --until-end")).out;
+    assert!(entries.trim_end().ends_with("removed recovery"), "{entries}");
+}
+
+#[test]
+fn a_refresh_finishes_a_room_in_which_it_was_interrupted() {
+    let node = with_people();
+    node.ok("service new billing --creates 'billing.>'");
+    notes(&node, &format!("{BILLING} room create billing.cards && {BILLING} pub billing.cards 4111"));
+    node.ok("trust init --replace --yes");
+    // The new root has its role but not the keys, and the earlier root is still there.
+    notes(&node, &format!("{BILLING} room member add billing.cards recovery-2 --role admin"));
+
+    notes(&node, "u service refresh billing.credentials");
+
+    let root = "UNIBUS_CREDENTIALS_FILE=new-recovery.credentials u";
+    assert_eq!(node.shell(&format!("{root} room member list billing.cards | cut -f1")).out, "billing\nrecovery-2\n");
+    let read = node.shell(&format!("{root} sub billing.cards --from earliest --until-end"));
+    assert!(read.out.contains("4111"), "{read:?}");
 }
 
 #[test]

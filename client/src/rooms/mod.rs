@@ -11,7 +11,7 @@ use unibus_macros::compiled_once;
 use unibus_proto::id::{Handle, RoomId};
 use unibus_proto::position::Sequence;
 use unibus_proto::signed::sha256;
-use unibus_proto::subject::SubjectFilter;
+use unibus_proto::subject::{Subject, SubjectFilter};
 use unibus_proto::v1::{Room, RoomMember, RoomPolicy, RoomRole};
 use unibus_proto::validate::check_id_window;
 
@@ -210,7 +210,7 @@ impl Unibus {
     /// room is private, forward-secret or for an agent's answers.
     ///
     /// Not cancel safe: a cancelled call may have added the member without those keys, which
-    /// [`share_all_history`](crate::e2e::Sealer::share_all_history) then gives.
+    /// [`give_keys_to_spare_admin`](Self::give_keys_to_spare_admin) then gives.
     ///
     /// ```no_run
     /// # async fn tour(bus: unibus_client::Unibus) -> Result<(), Box<dyn std::error::Error>> {
@@ -233,10 +233,20 @@ impl Unibus {
         }
         let added = self.client.append_spare_admin(chain.room.into(), &subject, &spare).await?;
         let Some(added) = added else { return Ok(None) };
-        let history = Box::pin(self.keys().share_history(&subject, &spare)).await;
-        // The spare admin can restore only the keys that it has, so it gets them whether or not the room shares its history.
-        let history = Box::pin(self.keys().pass_keyrings(&subject, None, &spare)).await.and(history);
+        let history = self.give_keys_to_spare_admin(&subject, &spare).await;
         Ok(Some(AddedMember { sequence: Sequence(added.sequence), closed_messages: 0, history }))
+    }
+
+    /// Gives all keys of a room to its spare admin, whether or not the room shares its history, because the spare admin can
+    /// restore only the keys that it has. Safe to repeat.
+    #[doc(hidden)]
+    pub async fn give_keys_to_spare_admin(
+        &self,
+        subject: &Subject,
+        spare: &Handle,
+    ) -> Result<Option<GivenHistory>, Error> {
+        let history = Box::pin(self.keys().share_history(subject, spare)).await;
+        Box::pin(self.keys().pass_keyrings(subject, None, spare)).await.and(history)
     }
 
     /// Removes a room with all its messages. Its readers and publishers end with `ROOM_CLOSED`.

@@ -8,7 +8,7 @@ use unibus_host::files::{KnownHead, Root};
 use unibus_proto::id::Handle;
 use unibus_proto::signed::sha256;
 use unibus_proto::subject::Subject;
-use unibus_proto::v1::RoomRole;
+use unibus_proto::v1::{RoomMember, RoomRole};
 
 use crate::base::exit::{Failure, Result};
 use crate::base::warning::{Warning, WarningCode};
@@ -52,8 +52,8 @@ pub struct RootRemoval {
 
 /// Removes the user of the `earlier` root of trust from the rooms that the user of `bus` administers.
 ///
-/// `adder`, if given, adds the current root to each room before the next one is changed. A repeat after a failure could
-/// not tell which rooms the earlier root has left.
+/// `adder`, if given, first adds the current root to each of these rooms. A repeat after an interruption thus finds every
+/// unfinished room by the earlier root.
 pub async fn remove_replaced_root(
     cx: &Context,
     bus: &Unibus,
@@ -68,13 +68,10 @@ pub async fn remove_replaced_root(
     rooms.retain(|room| room.own_role() == RoomRole::Admin);
 
     for subject in rooms.iter().filter_map(|room| room.subject.parse::<Subject>().ok()) {
-        match Box::pin(remove_root_from_room(bus, &subject, earlier)).await {
+        match Box::pin(replace_root_in_room(cx, bus, &subject, earlier, adder)).await {
             Ok(None) => {}
             Ok(Some(user)) => {
                 cx.hint(format!("removed {user} from {subject}"));
-                if let Some(adder) = adder {
-                    Box::pin(add_new_root(cx, adder, &subject)).await;
-                }
                 removal.rooms.push(subject);
             }
             Err(error) if error.is_transient() => {
@@ -98,15 +95,30 @@ pub async fn remove_replaced_root(
     Ok(removal)
 }
 
-/// Makes the new root the spare admin of `room`, as the service of `bus`. A failure is reported as undone work.
-async fn add_new_root(cx: &Context, bus: &Unibus, room: &Subject) {
-    let (error, steps_done) = match Box::pin(bus.add_spare_admin(room.as_str())).await {
-        Ok(added) => match added.and_then(|added| added.history.err()) {
-            Some(error) => (error, 1),
-            None => return,
-        },
+/// Makes the new root the spare admin of `room`, as the service of `bus`. A failure that a repeat would not mend is
+/// reported as undone work.
+async fn add_new_root(
+    cx: &Context,
+    bus: &Unibus,
+    room: &Subject,
+    members: &[RoomMember],
+) -> std::result::Result<(), Error> {
+    let spare = Box::pin(bus.client().spare_admin()).await?;
+    let is_admin = |user: &Handle| members.iter().any(|it| it.user == user.as_str() && it.role() == RoomRole::Admin);
+    let added = match spare.filter(is_admin) {
+        // An interrupted run may have added it without the keys.
+        Some(spare) => Ok(Box::pin(bus.give_keys_to_spare_admin(room, &spare)).await.err()),
+        None => Box::pin(bus.add_spare_admin(room.as_str())).await.map(|added| added?.history.err()),
+    };
+    let (error, steps_done) = match added {
+        Ok(None) => return Ok(()),
+        Ok(Some(error)) => (error, 1),
         Err(error) => (error, 0),
     };
+    if error.is_transient() {
+        return Err(error);
+    }
+
     let commands: Vec<_> = spare_admin_commands(bus.client(), room).await.into_iter().skip(steps_done).collect();
     cx.warn_of_undone(WarningCode::StepFailed.with(format!(
         "{room}: the new root may lack its role or its keys: {}\nrepeating this command does not add them; once the \
@@ -115,6 +127,7 @@ async fn add_new_root(cx: &Context, bus: &Unibus, room: &Subject) {
         bus.identity().handle,
         commands.join("\n  ")
     )));
+    Ok(())
 }
 
 /// Returns the name of the user with the key `root`, or a placeholder if the caller cannot look it up.
@@ -138,15 +151,21 @@ async fn spare_admin_commands(client: &Client, subject: &Subject) -> Vec<String>
     ]
 }
 
-/// Removes the member with the key `root` from a room, and returns that member if there was one.
-async fn remove_root_from_room(
+/// Removes the member with the key `root` from a room, after `adder` has added the new root. Returns that member if there
+/// was one.
+async fn replace_root_in_room(
+    cx: &Context,
     bus: &Unibus,
     subject: &Subject,
     root: Root,
+    adder: Option<&Unibus>,
 ) -> std::result::Result<Option<Handle>, Error> {
     let members = bus.members(subject.as_str()).await?;
     let holder = members.iter().find(|member| member.key_fingerprint[..] == root.0);
     let Some(user) = holder.and_then(|member| member.user.parse().ok()) else { return Ok(None) };
+    if let Some(adder) = adder {
+        Box::pin(add_new_root(cx, adder, subject, &members)).await?;
+    }
     bus.client().remove_replaced_root(subject, &user).await?;
     Ok(Some(user))
 }
