@@ -1,5 +1,7 @@
 //! Records changes of access in the machine's journal, and repeats this user's own losses after a restore has lost them.
 
+use std::sync::atomic::Ordering;
+
 use prost::Message as _;
 use unibus_host::warning::WarningCode;
 use unibus_macros::compiled_once;
@@ -31,7 +33,7 @@ impl Client {
     pub(crate) async fn save_journal_log(&self, records: &[AccessRecord], abandons: bool) -> Result<(), Error> {
         let saving = match abandons {
             true => Saving::Abandoning,
-            false => Saving::After { restored_ms: *self.core.history.borrow() },
+            false => Saving::After { restored_ms: self.core.history.load(Ordering::Relaxed) },
         };
         self.core.change_journal(|journal, place| journal.save_log(place, records, saving)).await?;
 
@@ -148,14 +150,14 @@ impl Client {
             let is_last = page.is_complete || page.entries.is_empty();
             entries.extend(page.entries);
             if is_last {
-                return Ok(RestoredRoom::of(&entries).in_history(*self.core.history.borrow()));
+                return Ok(RestoredRoom::of(&entries).in_history(self.core.history.load(Ordering::Relaxed)));
             }
         }
     }
 
     /// Returns whether the cluster was restored, and this user has not repeated its own losses on this machine since.
     pub(crate) fn may_have_lost_changes(&self) -> bool {
-        let history = *self.core.history.borrow();
+        let history = self.core.history.load(Ordering::Relaxed);
         // The journal has nothing from before an old restore.
         if history == 0 || history.saturating_add(RETENTION_MS) < self.core.platform.wall_ms() {
             return false;
@@ -202,7 +204,7 @@ impl Client {
     /// Makes one attempt at each of this user's losses in the journal, and marks them as settled if none is left.
     async fn repeat_journaled_losses(&self) -> Result<(), Error> {
         let (journal, place) = self.core.journal();
-        let history = *self.core.history.borrow();
+        let history = self.core.history.load(Ordering::Relaxed);
         let mut changes = journal.changes(&place)?;
 
         // In an outage, each further step would wait as long. Any other failure must not hold them up.

@@ -406,7 +406,7 @@ impl Client {
             added => return added,
         };
         // The opening of a restored cluster has barred a member who is in the roster, and whom the nodes do not list.
-        let is_restored = *self.core.history.borrow() > 0;
+        let is_restored = self.core.history.load(std::sync::atomic::Ordering::Relaxed) > 0;
         if !is_restored || self.members(room.clone()).await?.iter().any(|member| member.user == user.as_str()) {
             return Err(exists);
         }

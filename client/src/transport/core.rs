@@ -2,12 +2,12 @@
 //! request, and try the next node if the error's code allows it.
 
 use std::any::Any;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 use unibus_host::files::{Identity, Root};
 use unibus_host::warning::Warning;
@@ -61,7 +61,9 @@ pub(crate) struct Core {
     pub ends: Mutex<KnownEnds>,
     pub journal: Mutex<JournalChoice>,
     /// The cluster's history at the last sign-in: the time of its last restore, or 0.
-    pub history: watch::Sender<u64>,
+    pub history: AtomicU64,
+    /// Announces each new value of `history`.
+    pub restores: EventBroadcaster<u64>,
     nodes: Mutex<NodeDirectory>,
     /// The last wall-clock time that a node reported: the monotonic time of the report, and milliseconds since the Unix
     /// epoch.
@@ -132,7 +134,8 @@ impl Core {
             vitals: ClientHealth::default(),
             shared: Singletons::default(),
             journal: Mutex::default(),
-            history: watch::Sender::new(0),
+            history: AtomicU64::new(0),
+            restores: EventBroadcaster::default(),
             nodes: Mutex::new(nodes),
             reported_time: Mutex::default(),
         })

@@ -173,7 +173,9 @@ impl Core {
             answer = auth.sign_in(request).await.map_err(|status| Error::from(status).of_unlisted_device());
         }
         let SignInResponse { token, topology, feature_level, history, .. } = answer?.into_inner();
-        self.history.send_if_modified(|known| std::mem::replace(known, history) != history);
+        if self.history.swap(history, Ordering::Relaxed) != history {
+            self.restores.emit(history);
+        }
         let is_for_operator = self.tokens.is_for_operator.load(Ordering::Relaxed);
         check_feature_level(feature_level, if is_for_operator { BASE_LEVEL } else { FEATURE_LEVEL })?;
         let topology = GetTopologyResponse::decode(topology).ok().filter(|topology| !topology.nodes.is_empty());

@@ -58,12 +58,12 @@ impl Verifier {
     /// Calls [`spawn_repeat_of_own_losses`](Self::spawn_repeat_of_own_losses) now, and whenever a sign-in tells of a
     /// restore. That does not keep a dropped bus alive.
     pub(crate) fn watch_for_restores(&self) {
-        let mut history = self.client.core.history.subscribe();
+        let mut restores = self.client.core.restores.watch();
         self.spawn_repeat_of_own_losses();
 
         let weak = Arc::downgrade(&self.shared);
         self.client.core.platform.spawn(Box::pin(async move {
-            while history.changed().await.is_ok() {
+            while restores.recv().await.is_some() {
                 let Some(verifier) = Self::upgrade(&weak) else { return };
                 verifier.spawn_repeat_of_own_losses();
             }
