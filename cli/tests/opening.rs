@@ -316,7 +316,8 @@ async fn a_lazy_program_repeats_its_lost_removal_without_using_a_room() {
     until("the removal is repeated", || rooms_of_gone().is_empty());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// The runtime has one thread, so the program stands still while the test runs commands.
+#[tokio::test]
 async fn a_program_without_a_disk_that_has_missed_the_opening_repeats_its_removal_at_its_next_call() {
     let mut site = Site::install();
     site.home.ok("unibusctl service new bot && unibusctl service new gone && unibusctl room create own");
@@ -326,12 +327,15 @@ async fn a_program_without_a_disk_that_has_missed_the_opening_repeats_its_remova
     let bus = Unibus::from_credentials(&environment.load_variables().unwrap()).await.unwrap();
     bus.remove_member("own", "gone").await.unwrap();
     site.restore_and_open();
-    let rooms_of_gone = || site.home.ok("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list | cut -f1");
-    assert_eq!(rooms_of_gone(), "own\n");
+    let rooms_of_gone =
+        |site: &Site| site.home.ok("UNIBUS_CREDENTIALS_FILE=gone.credentials unibusctl room list | cut -f1");
+    assert_eq!(rooms_of_gone(&site), "own\n");
 
     bus.client().who_am_i().await.unwrap();
 
-    until("the removal is repeated", || rooms_of_gone().is_empty());
+    tokio::task::spawn_blocking(move || until("the removal is repeated", || rooms_of_gone(&site).is_empty()))
+        .await
+        .unwrap();
 }
 
 #[test]
